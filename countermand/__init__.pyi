@@ -8,6 +8,7 @@ from countermand.application.conversation import Conversation as Conversation
 from countermand.payloads.encryption import EncryptionError as EncryptionError
 from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
+from countermand.saga.model.errors import AnswerConflict as AnswerConflict
 from countermand.saga.model.errors import CountermandError as CountermandError
 from countermand.saga.model.errors import IdempotencyError as IdempotencyError
 from countermand.saga.model.errors import IncompatibleRelease as IncompatibleRelease

@@ -5,7 +5,8 @@ LangChain passes a tool both the arguments that were *chosen*, by a model or by 
     def book(hotel: str, cart: Annotated[dict, InjectedState("cart")])
 
 The saga records ``hotel``, for the undo, and the memo recognizes a repeat by it. Of ``cart`` the memo keeps a digest,
-so that a call with the same hotel and another cart does not silently get the earlier call's result.
+so that a call with the same hotel and another cart does not silently get the earlier call's result. A plain
+``InjectedToolArg``, such as the passenger for whom code calls the tool, tells two calls apart as ``hotel`` does.
 """
 
 import inspect
@@ -17,7 +18,8 @@ from dataclasses import fields, is_dataclass, replace
 from functools import lru_cache
 from typing import Any, cast, get_args
 
-from langgraph.prebuilt import InjectedState, ToolRuntime
+from langchain_core.tools import InjectedToolArg, InjectedToolCallId
+from langgraph.prebuilt import InjectedState, InjectedStore, ToolRuntime
 from pydantic import BaseModel, JsonValue, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
@@ -121,24 +123,46 @@ def _default_in(schema: JsonValue) -> JsonValue:
 
 def state_read_by(invocation: Invocation) -> dict[str, str]:
     """A digest of each field of the graph's state that a tool gets, through ``ToolRuntime`` or ``InjectedState``."""
-    values = _injected_state(invocation)
+    state = _injected_state(invocation)
+    return _digests({name: state[name] for name in state.keys() - _CHANGES_IN_A_REPEAT})
+
+
+def injected_by_caller(invocation: Invocation) -> dict[str, str]:
+    """A digest of each ``InjectedToolArg`` that the application has passed, and that LangGraph does not fill in."""
+    values: dict[str, object] = {}
+    for name, value, marks in _annotated_arguments(invocation):
+        for mark in marks:
+            kind = mark if isinstance(mark, type) else type(mark)
+            is_automatic = issubclass(kind, InjectedState | InjectedStore | InjectedToolCallId)
+            if issubclass(kind, InjectedToolArg) and not is_automatic and not isinstance(value, ToolRuntime):
+                values[name] = value
+    return _digests(values)
+
+
+def _annotated_arguments(invocation: Invocation) -> Iterator[tuple[str, object, tuple[object, ...]]]:
+    """The name and value of each argument, with its annotations in the function's signature and the tool's schema."""
+    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
+    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
+    for name, value in invocation.arguments.items():
+        in_signature = get_args(parameters[name].annotation) if name in parameters else ()
+        in_schema = schema[name].metadata if name in schema else ()
+        yield name, value, (*in_signature, *in_schema)
+
+
+def _digests(values: Mapping[str, object]) -> dict[str, str]:
     digests: dict[str, str] = {}
-    for name in values.keys() - _CHANGES_IN_A_REPEAT:
+    for name, value in values.items():
         with suppress(TypeError, ValueError, RuntimeError):  # The value is not data, but a connection or the like.
-            digests[str(name)] = digest(json.dumps(_as_data(values[name]), sort_keys=True))[-8:]
+            digests[str(name)] = digest(json.dumps(_as_data(value), sort_keys=True))[-8:]
     return digests
 
 
 def _injected_state(invocation: Invocation) -> dict[str, object]:
     """The fields of the graph's state that are among a call's arguments, by their names in the state."""
-    parameters = inspect.signature(code_of(invocation.tool.wrapped)).parameters
-    schema: Mapping[str, FieldInfo] = getattr(invocation.tool.args_schema, "model_fields", {})
     state: dict[str, object] = {}
-    for name, value in invocation.arguments.items():
-        # An argument may be marked in the function's signature or in the tool's schema. A ``ToolRuntime`` has no mark.
-        in_signature = get_args(parameters[name].annotation) if name in parameters else ()
-        in_schema = schema[name].metadata if name in schema else ()
-        for mark in (*in_signature, *in_schema, value):
+    for _, value, marks in _annotated_arguments(invocation):
+        # A ``ToolRuntime`` has no annotation of its own.
+        for mark in (*marks, value):
             if isinstance(mark, ToolRuntime):
                 state.update(_fields_of(cast("Any", mark).state))
             # ``InjectedState("cart")`` passes one field. Without a name, or as a bare class, it passes all fields.

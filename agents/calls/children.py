@@ -345,6 +345,7 @@ class Children:
         if attempt.failed:
             # It may be a fallback. A resumed task that does not fail must not give its result to another child.
             self._memo.requests[self._key_of(child)] = start.request()._replace(after=attempt.failures_checksum)
+            self._memo.fallbacks.add((attempt.task.position, child))
 
         if child.kind == "graph":
             _last_subgraph.set(_DrawnSubgraph(self, child.number))

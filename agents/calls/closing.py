@@ -77,9 +77,9 @@ async def finish(transaction: Transaction, error: BaseException | None, caller: 
 
 
 def _is_left_to_next_run(transaction: Transaction) -> bool:
-    """Whether this is a served run that has lost touch with its turn. The turn starts another run for the same saga."""
+    """Whether another run ends the saga: one that has taken it over, or the next run of a served turn."""
     if transaction.served is None:
-        return False
+        return transaction.remote.is_taken_over
     return transaction.served.is_lost or isinstance(transaction.state.failure, TemporalUnreachable)
 
 
@@ -287,6 +287,10 @@ def _find_flaw(transaction: Transaction) -> Cause | None:
     if cause := why_unfinished(memo):
         return cause
     if lost := memo.lost_effects():
+        if lost[0].dropped:
+            message = f"a middleware or a handoff has dropped the result of {lost[0].tool}, which was not called again"
+            advice = "list a handoff tool in wrap(reads=[...]), so that the model reads the other results first"
+            return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=advice)
         message = f"the part of the run that called {lost[0].tool} failed, or was repeated without that call"
         return Cause(kind=CauseKind.NOT_COMMITTED, message=message, advice=_advice_on_lost_effects(memo))
     return None
@@ -307,7 +311,7 @@ def why_unfinished(memo: CallMemo) -> Cause | None:
         stop = unfinished.stops[0]
         return _cause_by_effects(memo, CauseKind.ABORTED, stop.reason, stop.advice)
     if unfinished.waiting:
-        message = f"the run was paused at {unfinished.waiting[0]}, and has ended without continuing there"
+        message = f"the run had stopped at {unfinished.waiting[0]}, and has ended without continuing there"
         return _cause_by_effects(memo, CauseKind.NOT_COMMITTED, message, KEEP_NODES)
     return None
 

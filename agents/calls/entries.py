@@ -20,13 +20,15 @@ use those again without making the call. ``memo.py`` has an example.
 
 import json
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import partial
 
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.approvals import Answer, Edit, Question, Verdict
-from countermand.agents.calls.positions import HANDLER, Position, first_difference, without_numbers
+from countermand.agents.calls.positions import HANDLER, Position, first_difference, is_from_step, without_numbers
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Text
@@ -40,6 +42,25 @@ class Status(StrEnum):
     HAS_RESULT = "has_result"
 
 
+@dataclass(frozen=True)
+class CallSite:
+    """Where a call is made, and by whom.
+
+    Attributes:
+        position: The task that makes the call.
+        by_model: Whether a model has asked for it. The calls of one message are parallel, so none is another's retry.
+        only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
+        job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
+        injected: The digests of the arguments that the calling code has injected.
+    """
+
+    position: Position
+    by_model: bool = False
+    only_call: bool = False
+    job: str = ""
+    injected: dict[str, str] = field(default_factory=dict[str, str])
+
+
 class Entry(BaseModel):
     """One call in the memo.
 
@@ -50,12 +71,13 @@ class Entry(BaseModel):
         made: When the call was last made, by the clock that dates the run's checkpoints.
         held_by: The tasks within a ``@task`` or a subgraph that have made the call, and whose stored results may be
             used again.
-        job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
+        rewound_depth: The depth of a graph around the call that has gone back to an earlier superstep. See ``branch``.
+        job: That of its ``CallSite``.
         call_ids: The ids that models have given to the call and its repeats. They only connect it with their messages.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
         parameters: A digest of the type and the default of each parameter that the tool had.
-        state: A digest of each field of the graph's state that the tool has got.
+        state: A digest of each field of the graph's state, and each injected argument, that the tool has got.
         may_differ: The tool's ``alternatives``: the arguments in which the call may differ from a refused call that it
             replaces.
         after: The identities of the tool's refused calls to which this call can be a reaction.
@@ -67,6 +89,8 @@ class Entry(BaseModel):
         by_namesake: The tool is not the one that its name stands for in the graph or the application.
         locks: The call takes a lock, or may.
         released: The graph no longer has the call's result, and has to make the call again.
+        dropped: The graph has dropped the result without any failure, as a handoff does. A model may repeat the call.
+            Unless the call is also ``released``, a model has read the result, and it need not be repeated.
         superseded: The call does not count at the run's end: it is a read, ``once_per`` has found it done before, or
             it was refused and then tried again.
         excused: A refusal of the call rolls nothing back, by the ``rollback`` option of the code that made it.
@@ -83,6 +107,7 @@ class Entry(BaseModel):
     args: str
     made: datetime
     held_by: tuple[Position, ...] = ()
+    rewound_depth: int | None = None
     job: str = ""
     call_ids: tuple[str, ...] = ()
     shown: str = ""
@@ -100,6 +125,7 @@ class Entry(BaseModel):
     locks: bool = False
     status: Status = Status.NO_EFFECT
     released: bool = False
+    dropped: bool = False
     superseded: bool = False
     excused: bool = False
     committed_in: str = ""
@@ -123,6 +149,25 @@ class Entry(BaseModel):
         """Whether the call has ended without an effect, and was not tried again. An interrupted call counts too."""
         return not (self.done or self.running or self.superseded or self.released)
 
+    @property
+    def branch(self) -> Position:
+        """The task to which the call belongs, so that no parallel task may claim it.
+
+        A graph that goes back to an earlier superstep may divide its work differently, as when a model repeats its
+        calls in another order. The call then belongs to the task around that graph.
+        """
+        return self.position[: self.rewound_depth]
+
+    def has_other_injected(self, site: CallSite) -> bool:
+        """Whether this call was made with other injected arguments, as for another passenger."""
+        return any(self.state.get(name, value) != value for name, value in site.injected.items())
+
+    def was_dropped_for(self, site: CallSite) -> bool:
+        """Whether a handoff has kept the result from a model that has the same instructions, in the same run."""
+        if not (self.dropped and site.job):
+            return False
+        return site.job == self.job and site.position[0].graph == self.position[0].graph
+
     def differences(self, other: "Entry") -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
         names = self.values.keys() | other.values.keys()
@@ -141,7 +186,7 @@ class Entry(BaseModel):
         if changed and (self.done or self.question):
             raise CountermandError(
                 f"{self.tool} was called before with the same arguments, but {changed[0]!r} in the graph's state has "
-                "changed since: pass that value as an argument, or send new input"
+                "changed since, or was injected with another value: pass it as an argument, or send new input"
             )
         self.state = self.state | state
 
@@ -214,7 +259,9 @@ class Entry(BaseModel):
             # Another task takes the call over. It never got the answers to the tool's questions, so it must skip none.
             self.interrupts = 0
         self.position = position
+        self.rewound_depth = None
         self.released = False
+        self.dropped = False
         # A position with several levels is within a ``@task`` or a subgraph. Only those have a stored result that their
         # parent can get when it runs again.
         if len(position) > 1 and position not in self.held_by:
@@ -225,6 +272,13 @@ class Entry(BaseModel):
         if is_lost(self.position):
             self.await_repeat()
         self.drop_holders(is_lost)
+
+    def rewind(self, parent: Position, graph: str, step: int) -> None:
+        """Release the call if it was made in or after a superstep that a graph is going to plan again."""
+        is_lost = partial(is_from_step, parent=parent, graph=graph, step=step)
+        if is_lost(self.position):
+            self.rewound_depth = min(len(parent), len(self.branch))
+        self.release(is_lost)
 
     def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:
         """Drop the holders whose results will not be used again."""
@@ -296,16 +350,18 @@ def follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
     return own.path.startswith(HANDLER) and not theirs.path.startswith(HANDLER)
 
 
-def claim_order(entry: Entry, position: Position) -> tuple[bool, bool, bool]:
-    """The sort key of the equal calls that the task at ``position`` could claim. The task takes the lowest.
+def claim_order(entry: Entry, site: CallSite) -> tuple[bool, ...]:
+    """The sort key of the equal calls that a task could claim. The task takes the lowest.
 
-    A refused call comes last, since claiming it would make a new effect while another one is lost. Next, the task
-    prefers its own call, and then the call that it made under other child numbers in an earlier attempt.
+    A call with other injected arguments comes last. Before it comes a refused call, since claiming that would make a
+    new effect while another one is lost. Of the rest, the task prefers its own call, and then the call that it made
+    under other child numbers in an earlier attempt.
     """
+    position = site.position
     was_refused = bool(entry.refusal) and not entry.done
     is_at_other_position = entry.position != position
     is_of_other_task = without_numbers(entry.position) != without_numbers(position)
-    return was_refused, is_at_other_position, is_of_other_task
+    return entry.has_other_injected(site), was_refused, is_at_other_position, is_of_other_task
 
 
 def first_try_among(refused: list[Entry], fingerprint: str) -> Entry | None:

@@ -7,10 +7,12 @@ a guess, and it can only stop a run.
 ``namesakes`` is the process's record of all declared tools by their names, including the names of earlier releases.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from typing import cast
 
 from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
 
 from countermand.agents.calls.arguments import parameters_of
 from countermand.agents.calls.known_tools import KnownTools
@@ -20,6 +22,24 @@ from countermand.saga.model.types import Effect
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
 
+HANDOFF_DESTINATION = "__handoff_destination"
+"""The entry of a tool's metadata by which ``langgraph-swarm``, ``langgraph-supervisor`` and ``handoff`` mark theirs."""
+
+
+def tools_in(graph: Graph) -> Iterator[BaseTool]:
+    """The tools in the ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
+    for node in graph.nodes.values():
+        if isinstance(node.bound, ToolNode):
+            yield from node.bound.tools_by_name.values()
+        for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
+            if isinstance(subgraph, Pregel):
+                yield from tools_in(cast("Graph", subgraph))
+
+
+def handoffs_among(tools: Iterable[BaseTool]) -> set[str]:
+    """The names of the tools that are marked as handoffs."""
+    return {tool.name for tool in tools if HANDOFF_DESTINATION in (tool.metadata or {})}
+
 
 class GraphTools:
     """The tools of the outermost graph that a transaction runs."""
@@ -27,6 +47,8 @@ class GraphTools:
     def __init__(self, of_application: KnownTools) -> None:
         self._of_application = of_application
         self._own: Mapping[str, BaseTool] = {}
+        self._in_tool_nodes: dict[str, BaseTool] = {}
+        self._handoffs: set[str] = set()
 
     def use(self, graph: Graph) -> None:
         """Take the tools of a graph that begins to run."""
@@ -35,6 +57,21 @@ class GraphTools:
             if isinstance(node.bound, ToolNode):
                 own.update(node.bound.tools_by_name)
         self._own = own
+        self._in_tool_nodes.update({tool.name: tool for tool in tools_in(graph)})
+        self._handoffs.update(handoffs_among(self._in_tool_nodes.values()))
+
+    def tool_started(self, name: str, metadata: Mapping[str, object]) -> None:
+        """Recognize a handoff of a subagent that the graph does not show."""
+        if HANDOFF_DESTINATION in metadata:
+            self._handoffs.add(name)
+
+    def is_handoff(self, name: str) -> bool:
+        """Whether a name is that of a tool which is marked as a handoff."""
+        return name in self._handoffs
+
+    def in_tool_node(self, name: str) -> BaseTool | None:
+        """The tool with a name in a ``ToolNode`` of the graph or of its subgraphs."""
+        return self._in_tool_nodes.get(name)
 
     @property
     def has_tool_node(self) -> bool:

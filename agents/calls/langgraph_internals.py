@@ -59,9 +59,10 @@ _CALL = "__pregel_call"
 _INTERRUPT = "__interrupt__"
 _RESUME = "__resume__"
 _ERROR = "__error__"
+_HANDLED_ERROR = "__error_source_node__"
 _SENDS = "__pregel_tasks"
 
-_NO_OUTPUT = {_INTERRUPT, _ERROR, "__error_source_node__", _RESUME}
+_NO_OUTPUT = {_INTERRUPT, _ERROR, _HANDLED_ERROR, _RESUME}
 """The channels of the writes that a task leaves although it has not finished."""
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -124,6 +125,14 @@ def interrupt_writes(interrupts: tuple[Interrupt, ...]) -> Sequence[tuple[str, o
 def is_result(cached: object) -> bool:
     """Whether what a task gives to the cache is its result. LangGraph 1.2.9 also gives it a pause or a failure."""
     return any(channel not in _NO_OUTPUT for channel, _ in cast("Iterable[tuple[str, object]]", cached))
+
+
+def without_partial_output(writes: Sequence[tuple[str, object]]) -> Sequence[tuple[str, object]]:
+    """A task's writes, without its output if it has failed. If an error handler takes over, LangGraph uses both."""
+    channels = {channel for channel, _ in writes}
+    if _ERROR not in channels or _HANDLED_ERROR in channels:
+        return writes
+    return [(channel, value) for channel, value in writes if channel in _NO_OUTPUT]
 
 
 def has_unaddressed_answer(saved: CheckpointTuple) -> bool:

@@ -30,12 +30,12 @@ import threading
 from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import partial
 from typing import NamedTuple, Self, cast
 
 from pydantic import BaseModel
 
 from countermand.agents.calls.entries import (
+    CallSite,
     Entry,
     claim_order,
     fingerprint_of,
@@ -52,6 +52,7 @@ from countermand.agents.calls.positions import (
     Request,
     are_parallel,
     child_of,
+    common_parent,
     first_difference,
     is_from_step,
     is_handled,
@@ -109,7 +110,8 @@ class CallMemo:
         unfinished: The agents that have stopped early, and the tasks that wait.
         undeclared: The names of the tools that have run outside the saga.
         risk: For a served run, why no other run could safely continue from its checkpoint.
-        running_graphs: The subgraphs that have started and not ended.
+        running_graphs: The graphs that have started and not ended.
+        fallbacks: The children that their parent task has called after another of its children had failed.
     """
 
     def __init__(self) -> None:
@@ -120,7 +122,10 @@ class CallMemo:
         self.undeclared: set[str] = set()
         self.risk = ""
         self.running_graphs: set[tuple[Position, str]] = set()
+        self.fallbacks: set[tuple[Position, Child]] = set()
         self._runs = _Runs()
+        # The identities of the calls whose results the graph has dropped, until the saga knows that.
+        self._unsent_drops: set[str] = set()
         self._failed = FailedCode()
         # For each running subgraph: the ``made`` of its calls at its start. A call that it repeats gets a newer one.
         self._made_at_start: dict[tuple[Position, str], dict[str, datetime]] = {}
@@ -163,6 +168,11 @@ class CallMemo:
         # Even without any call, these keep a resumed task from skipping a child, or from getting another's result.
         knows_of_children = self.unfinished.waits_in_subgraph or self.misnumbered or self.requests
         return not (self.entries or self.unfinished.stops or knows_of_children)
+
+    @property
+    def has_unsent_drops(self) -> bool:
+        """Whether the graph has dropped a result, and the saga's notes don't say so yet."""
+        return bool(self._unsent_drops)
 
     # Reading and writing the saga's notes.
 
@@ -240,7 +250,8 @@ class CallMemo:
         for entry in self.of(progress).effects():
             is_own_effect = not entry.committed_in
             if entry.identity not in known and is_own_effect:
-                self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True, "held_by": ()}))
+                offered = {"committed_in": saga_id, "released": True, "held_by": (), "rewound_depth": 0}
+                self.entries.append(entry.model_copy(update=offered))
 
     @classmethod
     def of(cls, progress: Progress) -> Self:
@@ -258,8 +269,10 @@ class CallMemo:
         with self._lock:
             changes = self._sender.take_changed(self._notes_on_runs()) | self._notes_on_changed_calls()
             notes = self._sender.for_next_request(changes)
+            drops = self._unsent_drops.copy()
         yield notes
         with self._lock:
+            self._unsent_drops -= drops
             self._sender.acknowledge(notes.number)
 
     def _notes_on_runs(self) -> JsonObject:
@@ -300,7 +313,9 @@ class CallMemo:
         """
         with self._lock:
             self._failed.tasks.discard(position)
+            task = position[-1]
             for entry in self.entries:
+                entry.rewind(position[:-1], task.graph, task.step + 1)
                 entry.release(lambda made_at: is_replaced(made_at, by=position))
                 # An error handler takes the place of its failed node, and may claim that node's effects. The node's
                 # refusals remain refusals, since the handler need not try them again. The calls keep their holders,
@@ -341,9 +356,8 @@ class CallMemo:
         A subgraph that has returned starts again only if its results were not stored, as with ``durability="exit"``.
         ``task_started`` alone would miss those calls if a release has renamed their node meanwhile.
         """
-        is_run_again = partial(is_from_step, parent=parent, graph=graph, step=step)
         with self._lock:
-            entries = self._calls_within(parent, graph)
+            entries = self.calls_within(parent, graph)
             self._made_at_start[parent, graph] = {entry.identity: entry.made for entry in entries}
 
             earlier_runs = [run for run in self._runs.returned if run.parent == parent and run.graph == graph]
@@ -351,13 +365,13 @@ class CallMemo:
                 self._runs.returned.remove(run)
                 for entry in entries:
                     if entry.identity in run.calls:
-                        entry.release(is_run_again)
+                        entry.rewind(parent, graph, step)
 
     def graph_returned(self, parent: Position, graph: str) -> None:
         """Record that a subgraph has reached its end, and which calls it has made since ``graph_started``."""
         with self._lock:
             made_at_start = self._made_at_start.pop((parent, graph), {})
-            entries = self._calls_within(parent, graph)
+            entries = self.calls_within(parent, graph)
             made_since = tuple(entry.identity for entry in entries if entry.made != made_at_start.get(entry.identity))
             if made_since:
                 self._runs.returned.append(_Returned(parent, graph, made_since))
@@ -370,6 +384,17 @@ class CallMemo:
         with self._lock:
             for entry in self.entries:
                 entry.drop_holders(lambda holder: is_within(holder, parent, graph))
+
+    def result_dropped(self, entry: Entry, *, was_read: bool) -> None:
+        """Record that the graph no longer has a call's result, although nothing has failed. A repeat gets that result.
+
+        Unless a model has read the result, nothing in the run knows of the effect, and the call has to be repeated.
+        """
+        with self._lock:
+            entry.dropped = True
+            if not was_read:
+                entry.abandon()
+            self._unsent_drops.add(entry.identity)
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
@@ -392,7 +417,7 @@ class CallMemo:
         self.unfinished.dismiss_waiting(graph)
         with self._lock:
             for entry in self.entries:
-                entry.release(partial(is_from_step, parent=(), graph=graph, step=step + 1))
+                entry.rewind((), graph, step + 1)
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
         """Move the calls after superstep ``after`` by ``by`` supersteps, replacing any earlier shift at that point.
@@ -477,51 +502,58 @@ class CallMemo:
 
     # Adding calls.
 
-    def enter(
-        self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
-    ) -> Entry:
+    def enter(self, site: CallSite, tool: str, args: JsonObject | None) -> Entry:
         """Register a call and return its entry. A call that repeats an earlier one gets the earlier call's entry.
 
         Args:
-            position: The position of the task that makes the call.
+            site: Where the call is made.
             tool: The tool's name.
             args: The call's arguments; None if they are invalid.
-            by_model: Whether a model made the call. The calls of one model message are parallel, so none of them counts
-                as a retry of another.
-            only_call: Whether the task exists only to make this call. If so, an equal call from the same task is a
-                middleware's retry, and gets the same entry.
         """
         with self._lock:
             fingerprint = fingerprint_of(args)
-            candidates: list[Entry] = []
-            for entry in self.entries:
-                if entry.tool != tool or entry.args != fingerprint:
-                    continue
-                is_retry_by_middleware = only_call and entry.position == position
-                if is_retry_by_middleware or self._may_claim(entry, position):
-                    candidates.append(entry)
-
+            equal = [entry for entry in self.entries if entry.tool == tool and entry.args == fingerprint]
+            candidates = [entry for entry in equal if self._may_claim(entry, site)]
             if not candidates:
-                return self._add(position, tool, args, by_model=by_model)
-            entry = min(candidates, key=lambda candidate: claim_order(candidate, position))
-            entry.repeat(position)
+                return self._add(site, tool, args)
+            entry = min(candidates, key=lambda candidate: claim_order(candidate, site))
+            entry.repeat(site.position)
             return entry
 
-    def _may_claim(self, entry: Entry, position: Position) -> bool:
-        """Whether an equal call from the task at ``position`` counts as a repeat of an earlier call.
+    def _may_claim(self, entry: Entry, site: CallSite) -> bool:
+        """Whether a call with the same tool and arguments counts as a repeat of an earlier call."""
+        is_retry_by_middleware = site.only_call and entry.position == site.position
+        if is_retry_by_middleware:
+            return True
+        if self._belongs_to_parallel_task(entry, site.position):
+            return False
+        # An injected argument may name another passenger, or merely be a newer token. In the second case, a new call
+        # would double a committed effect, or ask for its approval forever. So ``check_state`` stops such a run.
+        awaits_approval = entry.question is not None and not entry.done
+        if entry.has_other_injected(site) and not (entry.committed_in or awaits_approval):
+            return False
+        return entry.was_dropped_for(site) or self.counts_as_released(entry)
 
-        The earlier call has to be released. And no parallel branch may hold it, since that branch may still come back
-        for it: two branches that each book a seat want two seats.
-        """
+    def _belongs_to_parallel_task(self, entry: Entry, position: Position) -> bool:
+        """Whether another branch may still come back for a call: two branches that each book a seat want two seats."""
         for holder in entry.held_by:
             apart = first_difference(position, holder)
-            if apart is None:
-                continue
-            own_level, _ = apart
-            # ``@task``s are exempt: nothing shows whether two of them run at once, or one in place of the other.
-            if own_level.graph != CALLED and are_parallel(position, holder):
-                return False
-        return self.counts_as_released(entry)
+            # The stored result of a ``@task`` may be that of an earlier attempt, which no code will ask for.
+            if apart and apart[0].graph != CALLED and are_parallel(position, holder):
+                return True
+
+        apart = first_difference(position, entry.branch)
+        if apart is None:
+            return False
+        own, theirs = apart
+        parent = common_parent(position, entry.branch)
+        if own.graph != theirs.graph:
+            # One node or block runs both graphs. A retry has another series, and may overlap with a timed-out attempt.
+            is_retry = parent and own.child and theirs.child and own.child.series != theirs.child.series
+            return not is_retry and (parent, theirs.graph) in self.running_graphs
+        if own.graph == CALLED and (parent, own.child) in self.fallbacks:
+            return False
+        return are_parallel(position, entry.branch)
 
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
@@ -553,7 +585,7 @@ class CallMemo:
 
             # The call has an entry if it asked for an approval before the run was paused. That entry gets the refusal,
             # so that no retry claims it.
-            entry = self._find_without_effect(tool, call_id) or self._add(position, tool, args, by_model=True)
+            entry = self._find_without_effect(tool, call_id) or self._add(CallSite(position, by_model=True), tool, args)
             entry.claim(position)
             entry.add_id(call_id)
             entry.refuse(refusal)
@@ -572,12 +604,13 @@ class CallMemo:
         The refusal is released, and so does not count. It counts again if a resumed run uses that ``@task``'s result.
         """
         with self._lock:
-            entry = self._add(position, tool, args, by_model=False)
+            entry = self._add(CallSite(position), tool, args)
             entry.refuse(refusal)
             entry.await_repeat()
 
-    def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
+    def _add(self, site: CallSite, tool: str, args: JsonObject | None) -> Entry:
         """Add the entry of a call that repeats no other, and note what it comes after."""
+        position = site.position
         fingerprint = fingerprint_of(args)
         entry = Entry(
             identity=self._new_identity(position, tool, fingerprint),
@@ -585,6 +618,7 @@ class CallMemo:
             tool=tool,
             args=fingerprint,
             values={name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()},
+            state=site.injected,
             made=datetime.now(UTC),
             running=True,
         )
@@ -592,7 +626,8 @@ class CallMemo:
 
         # The call may be the second try of one refused call, and an alternative to the others (see ``entries.py``).
         refused = [other for other in self.entries if other.is_refused and other.tool == tool]
-        refused_before = [other for other in refused if follows(entry, other, by_model=by_model)]
+        refused = [other for other in refused if not other.has_other_injected(site)]
+        refused_before = [other for other in refused if follows(entry, other, by_model=site.by_model)]
         if first_try := first_try_among(refused_before, fingerprint):
             first_try.supersede()
         entry.after = tuple(other.identity for other in refused_before if other is not first_try)
@@ -622,7 +657,7 @@ class CallMemo:
         """The call with a model's id that was made in the same superstep as the task at ``position``."""
         parent = position[:-1]
         task = position[-1]
-        for entry in self._calls_within(parent, task.graph):
+        for entry in self.calls_within(parent, task.graph):
             if call_id in entry.call_ids and entry.position[len(parent)].step == task.step:
                 return entry
         return None
@@ -668,7 +703,7 @@ class CallMemo:
         if any(entry.running for entry in self.entries):
             return True
         for parent, graph in self.running_graphs.copy():
-            if any(entry.done and not entry.superseded for entry in self._calls_within(parent, graph)):
+            if any(entry.done and not entry.superseded for entry in self.calls_within(parent, graph)):
                 return True
         return False
 
@@ -680,7 +715,10 @@ class CallMemo:
         with self._lock:
             refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
             lost = [entry.identity for entry in self.lost_effects()]
-            return self.decision.model_copy(), refused, lost, self.unfinished.stops, self.unfinished.waiting
+            unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
+            dropped = [entry.identity for entry in self.entries if entry.dropped]
+            return self.decision.model_copy(), refused, lost, dropped, unfinished
 
-    def _calls_within(self, parent: Position, graph: str) -> list[Entry]:
+    def calls_within(self, parent: Position, graph: str) -> list[Entry]:
+        """The calls of the graph with this name that the task at ``parent`` runs."""
         return [entry for entry in self.entries if is_within(entry.position, parent, graph)]

@@ -154,6 +154,13 @@ def first_difference(one: Position, other: Position) -> tuple[Level, Level] | No
     return None
 
 
+def common_parent(one: Position, other: Position) -> Position:
+    """The innermost task that contains both positions; empty if there is none."""
+    while not is_below(other, one):
+        one = one[:-1]
+    return one
+
+
 def are_parallel(one: Position, other: Position) -> bool:
     """Whether two tasks, or the tasks around them, may run at once: they are different tasks of one superstep."""
     apart = first_difference(one, other)
@@ -170,7 +177,7 @@ def are_parallel(one: Position, other: Position) -> bool:
 
 
 def is_replaced(made_at: Position, *, by: Position) -> bool:
-    """Whether the start of the task at ``by`` shows that the graph has lost the result of the task at ``made_at``."""
+    """Whether the task that starts at ``by`` takes the place of the one at ``made_at``, within their superstep."""
     parent = by[:-1]
     starting = by[-1]
     if not is_within(made_at, parent, starting.graph):
@@ -178,9 +185,8 @@ def is_replaced(made_at: Position, *, by: Position) -> bool:
 
     level = made_at[len(parent)]
     if level != starting:
-        # The graph has gone back to an earlier superstep, or from an error handler to its node. Any other task is a
-        # sibling or came before, and keeps its result.
-        return level.step > starting.step or level.handles(starting)
+        # The graph has gone back from an error handler to its node. A sibling keeps its result.
+        return level.handles(starting)
 
     # The same task runs again. Its children may continue from their stored results, except for a graph with a thread
     # of its own, which starts over.

@@ -14,13 +14,14 @@ answers, and raises ``TemporalUnreachable`` if not. The coroutines run on the en
 import asyncio
 import logging
 import time
+import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from typing import TypeVar
 
 from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
-from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
+from temporalio.exceptions import ApplicationError, TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
 from countermand.agents.calls.admission import Place
@@ -28,6 +29,8 @@ from countermand.agents.calls.decisions import Decisions
 from countermand.agents.calls.engine import Engine, Handoff
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import (
+    RUN_IN_PROGRESS,
+    TAKEN_OVER,
     CallRequest,
     Decision,
     Ended,
@@ -37,6 +40,7 @@ from countermand.saga.driven.messages import (
     Pause,
     Progress,
     Reply,
+    ResumeRequest,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.attempts import LateResult, report_late
@@ -70,6 +74,10 @@ _ASK_WITHIN = timedelta(seconds=5)
 """The timeout of a query to a saga that another run drives."""
 
 
+class RunInProgress(Exception):
+    """Another run of the thread has to end or pause first. ``Run.begin`` waits, and then reads the thread again."""
+
+
 class RemoteSaga:
     """A client's handle to one ``ApplicationSaga``, whose workflow may not have been started yet.
 
@@ -77,6 +85,7 @@ class RemoteSaga:
         start: The input with which the workflow starts, if the next request starts it.
         started: Whether the workflow may exist. It is set before the first request, whose outcome may stay unknown.
         ended: How the saga has ended, once this process knows.
+        is_taken_over: Whether the saga has rejected a request, because another run holds its lease.
         unattended_since: Since when (``time.monotonic``) the run's stream has waited for its reader. If the reader
             never comes back, we let the lease run out.
     """
@@ -86,8 +95,10 @@ class RemoteSaga:
         self.start = start
         self.started = False
         self.ended: Ended | None = None
+        self.is_taken_over = False
         self.unattended_since: float | None = None
         self._engine = engine
+        self._lease_token = uuid.uuid4().hex[:12]
         self._driven: DrivenTransaction | None = None
         self._renewing: asyncio.Task[None] | None = None
         # The calls that wait for their replies, each with the event that is set when it no longer does.
@@ -256,19 +267,23 @@ class RemoteSaga:
 
     async def pause(self, pause: Pause) -> None:
         """Send the memo's changes. With a deadline, also stop renewing the lease, so that another run can resume."""
-        # The saga of a served turn numbers its runs, and ignores the notes of a run that it has replaced.
-        pause = pause.model_copy(update={"client": self.start.client})
         if pause.deadline is not None:
             self._paused = True
             self._release(None, open_for=pause.deadline)
-        await self._request(lambda driven: if_found(driven.handle.signal(ApplicationSaga.pause, pause)))
+        await self._request(lambda driven: driven.pause(pause))
 
-    async def resume(self) -> Progress | None:
-        """Take the saga over; None if it does not exist. Raises ``CountermandError`` if it is another application's."""
+    async def resume(self, *, force: bool) -> Progress | None:
+        """Take the saga over, and return its progress; None if it does not exist.
+
+        Raises:
+            RunInProgress: Another run is at work, and ``force`` is not set.
+            CountermandError: The saga is another application's.
+        """
+        request = ResumeRequest(holder=self._lease_token, force=force)
 
         async def take_over(driven: DrivenTransaction) -> Progress | None:
             await self._check_application(driven)
-            progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
+            progress = await if_found(driven.handle.execute_update("countermand.resume", request, result_type=Progress))
             if progress is not None:
                 return progress
             # A saga that has ended takes no update, but still answers a query.
@@ -298,6 +313,9 @@ class RemoteSaga:
         A later request with the same idempotency key gets the ``answer``.
 
         Returns how the saga has really ended, which may differ if it had ended before; None if it does not exist.
+
+        Raises:
+            RunInProgress: The saga is that of another run, which is at work and has reached its pivot.
         """
         ended = None
         try:
@@ -308,7 +326,8 @@ class RemoteSaga:
         except WorkflowFailureError:
             ended = await self._terminated()
         finally:
-            self._release(ended)
+            if self.started or ended:
+                self._release(ended)
         return ended
 
     async def _report_late(self, evidence: LateResult | None) -> None:
@@ -351,12 +370,26 @@ class RemoteSaga:
             # These are Temporal's answers, and no sign of an outage.
             raise
         except TemporalError as error:
+            self._raise_if_rejected(error)
             raise TemporalUnreachable(
                 f"saga {self.id} does not answer ({error}). Unless it has committed, it is rolled back when Temporal "
                 f"and a worker of its application run: see 'countermand saga show {self.id}'"
             ) from error
         finally:
             request.cancel()
+
+    def _raise_if_rejected(self, error: TemporalError) -> None:
+        """Raise the error for a request that the saga has rejected because another run holds its lease."""
+        rejection = error.cause.type if isinstance(error.cause, ApplicationError) else None
+        if rejection == RUN_IN_PROGRESS:
+            raise RunInProgress from None
+        if rejection == TAKEN_OVER:
+            self.is_taken_over = True
+            self._release(None)
+            raise CountermandError(
+                f"another run of this thread has taken over saga {self.id}, so this run was stopped: see "
+                f"'countermand saga show {self.id}' for the outcome"
+            ) from None
 
     def _driven_with(self, client: Client) -> DrivenTransaction:
         """The saga's client, with the latest input for its start."""
@@ -365,7 +398,9 @@ class RemoteSaga:
             # ``visibility`` sets the search attribute by which lists and recovery find a saga. A dry run belongs in no
             # list, and has nothing to undo.
             options = options.model_copy(update={"visibility": False})
-        start = self.start.model_copy(update={"options": options})
+        # A served run needs no lease, and a handle that only reads or ends another run's saga holds none.
+        holds_lease = self.started and not self.start.client
+        start = self.start.model_copy(update={"options": options, "holder": self._lease_token if holds_lease else ""})
 
         if self._driven is None:
             self._driven = DrivenTransaction(

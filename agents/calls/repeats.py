@@ -103,10 +103,12 @@ async def claim(
 
     Returns the saga, and that outcome unless this delivery is the first. Raises as ``Transaction.claim`` does.
     """
+    attempts: dict[str, RemoteSaga] = {}
 
     async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
         """Start the saga under the id that ``start_once`` has chosen. ``memo`` is Temporal's, not a ``CallMemo``."""
         remote = RemoteSaga(engine, saga_id, start)
+        attempts[saga_id] = remote
         await remote.begin(memo)
         if engine.admission.is_congested:
             # Temporal accepts a start without any worker. A query needs one, and so shows admission how busy they are.
@@ -121,10 +123,10 @@ async def claim(
                 raise CallerLeft
             saga_id, is_new = await start_once(client, request, begin)
 
-        remote = RemoteSaga(engine, saga_id, start)
         if is_new:
-            remote.started = True
-            return remote, None
+            # The handle that has started the saga holds its lease.
+            return attempts[saga_id], None
+        remote = RemoteSaga(engine, saga_id, start)
         try:
             return remote, await first_outcome(engine, remote, request.key, caller)
         except SagaRolledBack as failed:

@@ -21,6 +21,7 @@ from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
+from countermand.agents.calls.entries import CallSite
 from countermand.agents.calls.step import StepCall
 from countermand.agents.calls.task import Task
 from countermand.agents.calls.tool_code import running_tool
@@ -162,7 +163,7 @@ class CallScope:
             return
         # A pause would start the saga, to keep this refusal. Its principal can be read only here, within a task.
         self.transaction.apply_options()
-        entry = self.transaction.memo.enter(task.position, name, None, by_model=call_id is not None)
+        entry = self.transaction.memo.enter(CallSite(task.position, by_model=call_id is not None), name, None)
         entry.refuse(f"{name}: {why}")
         entry.add_id(call_id)
         entry.excused = self.may_continue
@@ -187,7 +188,7 @@ class CallScope:
         if not has_run:
             self.check_undeclared(name)
         # What a declared tool does, even through other tools, is covered by its undo.
-        if self._calling_tool() or self._is_listed_as_read(name):
+        if self._calling_tool() or self.counts_as_read(name):
             return False
         self.transaction.memo.undeclared.add(name)
         return True
@@ -201,7 +202,7 @@ class CallScope:
         if name in policy.ruled_tools:
             # The call would bypass the saga, and with it the rule.
             self._stop(f"the policy has a rule for {name!r}, which is not a declared tool: decorate it")
-        if self._is_listed_as_read(name):
+        if self.counts_as_read(name):
             return
 
         # In a dry run, the tool would have its real effect.
@@ -211,8 +212,10 @@ class CallScope:
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
 
-    def _is_listed_as_read(self, name: str) -> bool:
-        """Whether the user vouches, with ``reads=[...]``, that an undeclared tool has no effect."""
+    def counts_as_read(self, name: str) -> bool:
+        """Whether an undeclared tool has no effect: it is a known handoff, or is listed in ``reads=[...]``."""
+        if self.transaction.graph_tools.is_handoff(name):
+            return True
         return any(fnmatchcase(name, pattern) for options in self._all_options() for pattern in options.reads)
 
     def _all_options(self) -> list[TransactionOptions]:

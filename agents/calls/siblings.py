@@ -99,7 +99,7 @@ class Siblings:
     """The calls of one message. Their tools report from any thread, and wait on the engine's loop."""
 
     def __init__(self, calls: Sequence[Sibling]) -> None:
-        self._calls = calls
+        self.calls = calls
         self._lock = threading.Lock()
         # Completed and replaced at each change of a status. Unlike an asyncio event, any thread can complete it.
         self._changed = Future[None]()
@@ -152,7 +152,7 @@ class Siblings:
 
     def _find(self, name: str, call_id: str | None) -> Sibling | None:
         """The call of the message that a tool's start belongs to."""
-        namesakes = [call for call in self._calls if call.name == name]
+        namesakes = [call for call in self.calls if call.name == name]
         if call_id is not None:
             return next((call for call in namesakes if call.call_id == call_id), None)
         # A hand-written tool node passes on no ids. We take the first call that has not begun, or else one that the
@@ -172,13 +172,13 @@ class Siblings:
 
     def _expected_reads(self) -> list[Sibling]:
         """The calls without a declared effect that have not begun."""
-        return [call for call in self._calls if call.status is Status.EXPECTED and not call.has_effect]
+        return [call for call in self.calls if call.status is Status.EXPECTED and not call.has_effect]
 
     def _before(self, call: Sibling) -> list[Sibling]:
         """The calls that precede a call. The order is that of the message, except that each follows what it needs."""
         ordered: list[Sibling] = []
         # A topological sort, which stops at the call.
-        left = [*self._calls]
+        left = [*self.calls]
         while True:
             ready = [one for one in left if not any(one.needs(other) for other in left)]
             # Where tools name each other in a circle, the message decides.
@@ -204,7 +204,7 @@ class Siblings:
             PolicyRefused: ``call`` needs one of them, and no earlier run has made that one either.
         """
         with self._lock:
-            if any(other.status is Status.RUNNING for other in self._calls):
+            if any(other.status is Status.RUNNING for other in self.calls):
                 # With few threads, the awaited calls may be unable to begin until the running call has ended.
                 return []
             missing = [other for other in awaited if other.status is Status.EXPECTED]

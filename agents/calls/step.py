@@ -35,6 +35,7 @@ from countermand.agents.calls.approvals import (
 )
 from countermand.agents.calls.arguments import (
     edited,
+    injected_by_caller,
     parameters_of,
     recorded_arguments,
     state_read_by,
@@ -43,7 +44,7 @@ from countermand.agents.calls.arguments import (
 from countermand.agents.calls.caller import Caller, CallerLeft
 from countermand.agents.calls.duplicates import check_not_duplicate
 from countermand.agents.calls.engine import Handoff
-from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.entries import CallSite, Entry
 from countermand.agents.calls.langgraph_internals import is_pause, skip_answers
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import CALLED
@@ -116,14 +117,16 @@ class StepCall:
         has_call_id = invocation.call_id is not None
         calls_in_message = task.calls_of(self._tool.name)
         self._by_model = has_call_id or calls_in_message > 0
-        self._entry = transaction.memo.enter(
+        is_in_subgraph = len(task.position) > 1 and task.position[-1].graph != CALLED
+        self._site = CallSite(
             task.position,
-            self._tool.name,
-            without_defaults(self._tool, args),
             # If the message has only one call of the tool, a second call from that node is the node's own retry.
             by_model=has_call_id or calls_in_message > 1,
             only_call=task.only_call == self._tool.name,
+            job=task.job() if self._by_model and is_in_subgraph else "",
+            injected=injected_by_caller(invocation),
         )
+        self._entry = transaction.memo.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # Only ``_describe`` sets ``shown``, so a new entry has none.
         self._is_repeat = bool(self._entry.shown)
         # A repeat shares the entry, and gives it a later ``made``. ``_is_latest`` notices that.
@@ -138,11 +141,7 @@ class StepCall:
 
     def _describe(self, entry: Entry, args: JsonObject, *, excused: bool) -> None:
         """Give the memo what it needs to judge the call without its tool, as in the process that resumes the run."""
-        position = self._task.position
-        is_in_subgraph = len(position) > 1 and position[-1].graph != CALLED
-        if self._by_model and is_in_subgraph:
-            # The call is a subagent's. A second subagent with the same instructions must not make it again.
-            entry.job = self._task.job()
+        entry.job = self._site.job or entry.job
         entry.add_id(self._invocation.call_id)
         entry.excused = excused
         entry.queued = self._tool.outbox
@@ -160,7 +159,7 @@ class StepCall:
         entry = self._entry
         try:
             if not self._is_read:
-                entry.check_state(state_read_by(self._invocation))
+                entry.check_state(state_read_by(self._invocation) | self._site.injected)
             # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
             if not entry.committed_in:
                 self._transaction.prepare(self._invocation.tool.definition)

@@ -7,8 +7,8 @@ A graph that returns without an error has not necessarily done its work::
 LangGraph sees an answer without calls, and ends the run. Here the node that gave the cut-off answer has a ``Stop``,
 which keeps the flight from being committed alone. The stop is removed if the same node runs again.
 
-A task that has paused the run is unfinished too, until it runs again. After a release that renames its node, LangGraph
-would resume the run, find nothing to do, and end it.
+A task that has paused the run, or has ended it with an error, is unfinished too, until it runs again. After a release
+that renames its node, LangGraph would resume the run, find nothing to do, and end it.
 
 Both are kept in the saga's notes, since a pause or a crash may come before the run's end.
 """
@@ -96,6 +96,7 @@ class _Note(Frozen):
     waiting: tuple[tuple[Position, str], ...] = ()
     asked: tuple[tuple[Agent, tuple[str, ...]], ...] = ()
     unknown_names: tuple[str, ...] = ()
+    rejected_handoffs: tuple[Stop, ...] = ()
 
 
 class Unfinished:
@@ -104,11 +105,13 @@ class Unfinished:
     Attributes:
         stops: The agents that have ended early.
         continued: The stops whose work this process has seen taken up again.
+        rejected_handoffs: The stops that apply if their agents end without having repeated the handoff.
     """
 
     def __init__(self) -> None:
         self.stops: tuple[Stop, ...] = ()
         self.continued: tuple[Stop, ...] = ()
+        self.rejected_handoffs: tuple[Stop, ...] = ()
         # The agents whose last answer has called tools.
         self._midway: set[Agent] = set()
         # The tasks that have paused the run, by their positions without supersteps, each with its node's path.
@@ -128,6 +131,7 @@ class Unfinished:
                 waiting=tuple(self._waiting.items()),
                 asked=tuple(self._asked.items()),
                 unknown_names=tuple(sorted(self._unknown_names)),
+                rejected_handoffs=self.rejected_handoffs,
             )
             return note.model_dump(mode="json", exclude_defaults=True)
 
@@ -140,11 +144,24 @@ class Unfinished:
             self._waiting = dict(note.waiting)
             self._asked = dict(note.asked)
             self._unknown_names = set(note.unknown_names)
+            self.rejected_handoffs = note.rejected_handoffs
 
     def stop(self, stop: Stop) -> None:
         """Record that an agent has ended early."""
         with self._lock:
             self.stops = (*self.stops, stop)
+
+    def handoff_rejected(self, stop: Stop) -> None:
+        """Record that an agent has to repeat a handoff."""
+        with self._lock:
+            self.rejected_handoffs = (*self.rejected_handoffs, stop)
+
+    def take_rejected_handoffs(self, parent: Position, graph: str) -> list[Stop]:
+        """Remove and return the rejected handoffs of a graph that has ended."""
+        with self._lock:
+            taken = [stop for stop in self.rejected_handoffs if is_within(stop.position, parent, graph)]
+            self.rejected_handoffs = tuple(stop for stop in self.rejected_handoffs if stop not in taken)
+            return taken
 
     def take_up(self, agent: Agent, position: Position) -> None:
         """Record that an agent works at this position, and remove the stops whose work it continues."""
@@ -240,7 +257,7 @@ class Unfinished:
             return any(_is_in_subgraph(task) for task in self._waiting)
 
     def task_paused(self, position: Position, path: str) -> None:
-        """Record that a task has paused the run."""
+        """Record that a task has paused the run or ended it with an error, and so has to run again."""
         with self._lock:
             self._waiting[_without_steps(position)] = path
 

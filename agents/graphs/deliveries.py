@@ -105,7 +105,7 @@ class Delivery:
 
         if transaction.first is None:
             return None
-        return await self._result_of(transaction.first, caller)
+        return await self.result_of(transaction.first, caller)
 
     async def keep(self, output: Any, caller: Caller) -> None:  # noqa: ANN401 - whatever the graph returns
         """Store the run's output for the commit, if the saga's request has an idempotency key.
@@ -129,7 +129,7 @@ class Delivery:
         if asked is None and self._thread:
             # The checkpoint says which answer a run without input regenerates.
             asked = self._thread.checkpoint_id
-        content = await caller.call(_content_of, None, self._start.graph, asked)
+        content = await caller.call(input_digest, None, self._start.graph, asked)
         return Request(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
 
     async def _resumes(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> bool:
@@ -187,7 +187,7 @@ class Delivery:
         if thread.checkpoint_id and self.undoes:
             # A second delivery would fork at that checkpoint and revoke the first, so the answer's words name it too.
             answer_at_checkpoint = [thread.checkpoint_id, self._start.input]
-            name = await caller.call(_content_of, None, self._start.graph, answer_at_checkpoint)
+            name = await caller.call(input_digest, None, self._start.graph, answer_at_checkpoint)
             self.resumed_by.append(name)
             # At the newest checkpoint, the same words may answer a task's next question.
             found = await branches(thread, caller, start=thread.start)
@@ -195,7 +195,7 @@ class Delivery:
                 names.append(name)
         return names
 
-    async def _result_of(self, first: FirstOutcome, caller: Caller) -> Result:
+    async def result_of(self, first: FirstOutcome, caller: Caller) -> Result:
         """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
         if first.answer:
             return Result(await caller.call(self._start.results.restored, None, first.answer, self._thread_id))
@@ -220,7 +220,7 @@ def _as_state(output: Any, keys: str | Sequence[str]) -> dict[str, Any]:  # noqa
     return {**(output or {})}
 
 
-def _content_of(graph: Graph, given: object) -> str:
+def input_digest(graph: Graph, given: object) -> str:
     """The digest of what a run is asked to do. Message ids don't count: each delivery may make new ones."""
     plain = to_jsonable_python(_without_ids(given), fallback=lambda value: type(value).__name__, bytes_mode="base64")
     return digest(repr([graph.name, _sorted(plain)]))

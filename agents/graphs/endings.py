@@ -164,20 +164,21 @@ class Endings:
         if reason := why_incomplete(answer):
             # The calls of a cut-off answer are refused, and the model is then asked again.
             has_calls = bool(answer.tool_calls or answer.invalid_tool_calls)
-            self._stop(speaker, reason, may_be_retried=has_calls)
+            self.stop(speaker, reason, may_be_retried=has_calls)
 
     def model_failed(self, speaker: Speaker, error: BaseException) -> None:
         """Note a failed model call. A middleware or the node may make an answer of the error."""
         self._memo.unfinished.take_up(speaker.agent, speaker.position)
-        self._stop(speaker, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
+        self.stop(speaker, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
 
     def node_returned(self, speaker: Speaker, output: object) -> None:
         """Note what a node has returned."""
         for update in _updates_in(output):
             for answer in _tool_messages_in(update):
                 self._note_answer(answer)
+                self._note_replaced_result(speaker, answer)
             if reason := self._why_early(speaker, update):
-                self._stop(speaker, reason)
+                self.stop(speaker, reason)
 
     def answered_without_tool(self, output: object) -> Iterator[str]:
         """The names of the calls that a node's output answers, although no LangChain tool has run for them.
@@ -266,9 +267,9 @@ class Endings:
             # The call was only in a state's messages, so no agent of this run is known to wait for it.
             return
         if left.progress == "failed":
-            self._stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
+            self.stop(left.speaker, f"the agent's call of {name} failed, and its model was not asked again")
         elif left.progress == "asked" and self._is_tool(left.speaker.agent, name):
-            self._stop(left.speaker, f"the run ended before the agent's call of {name} was made")
+            self.stop(left.speaker, f"the run ended before the agent's call of {name} was made")
 
     def _may_be_removed(self, call: ToolCall, answer: ToolMessage) -> bool:
         """Whether a call may be one of a tool that a release has removed, rather than of a name that a model made up.
@@ -284,6 +285,14 @@ class Endings:
             if left.call["id"] == answer.tool_call_id and answer.name in {None, left.call["name"]}:
                 left.progress = "failed" if answer.status == "error" else "made"
                 self._remember_as_tool(left)
+
+    def _note_replaced_result(self, speaker: Speaker, answer: ToolMessage) -> None:
+        """Release a successful call that its node answers with an error, as when a middleware fails after the tool."""
+        if answer.status != "error":
+            return
+        entry = self._memo.call_in_superstep(speaker.position, answer.tool_call_id)
+        if entry and entry.has_result and not entry.superseded and entry.position == speaker.position:
+            self._memo.result_dropped(entry, was_read=False)
 
     def _remember_as_tool(self, left: _OpenCall) -> None:
         """Note that a call was answered, so that its agent's later calls of that name expect an answer too."""
@@ -309,7 +318,7 @@ class Endings:
             return why_incomplete(said)
         return ""
 
-    def _stop(self, speaker: Speaker, reason: str, *, may_be_retried: bool = False) -> None:
+    def stop(self, speaker: Speaker, reason: str, *, may_be_retried: bool = False) -> None:
         """Record that an agent has ended early, unless ``may_end_early`` says that no work is left undone then."""
         path = speaker.agent.path
         # A middleware's name may have brackets, which a pattern would take for a set of characters.

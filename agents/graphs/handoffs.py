@@ -1,7 +1,7 @@
 """The parts of a graph whose nodes are agents that hand one conversation over to each other.
 
-A handoff is a tool that ends its agent's run, and an edge that then goes to the agent which the tool has named. Unlike
-a ``Command`` to the parent graph, this cuts off no other call of the same message.
+A handoff is a tool that ends its agent's run, and an edge that then goes to the agent which the tool has named. A
+handoff that can't end the run, because its message has other calls, returns an error (``handoff_guard.py``).
 
 Example::
 
@@ -13,22 +13,20 @@ Example::
         graph.add_node(agent)
         graph.add_conditional_edges(agent.name, next_agent)
     graph.add_edge(START, "front")
-    desk = sagas.wrap(graph.compile(), reads=["transfer_to_*"])
+    desk = sagas.wrap(graph.compile())
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, TypedDict, cast
 
 from langchain_core.messages import AnyMessage, BaseMessage, ToolMessage
 from langchain_core.tools import BaseTool, tool
 from langgraph.graph import END, add_messages
 
+from countermand.agents.calls.graph_tools import HANDOFF_DESTINATION
 from countermand.agents.context.messages import Notice, is_notice
 
 _TRANSFER = "transfer_to_"
-
-HANDOFFS = f"{_TRANSFER}*"
-"""The names of all handoff tools, for ``wrap(reads=...)``."""
 
 
 def _add_or_replace(earlier: Any, update: Any) -> list[AnyMessage]:  # noqa: ANN401 - as for add_messages
@@ -68,17 +66,20 @@ def handoff(agent: str, tools: Sequence[str]) -> BaseTool:
     def transfer() -> dict[str, str]:
         return {"agent": agent}
 
+    transfer.metadata = {HANDOFF_DESTINATION: agent}
     return transfer
 
 
-def next_agent(state: SharedState) -> str:
+def next_agent(state: Mapping[str, Any]) -> str:
     """The conditional edge after an agent: to the agent that it has handed over to, or else to the end.
 
     Args:
-        state: The graph's state.
+        state: The graph's state, which has ``messages``.
     """
-    last = state["messages"][-1]
-    if not isinstance(last, ToolMessage) or last.status != "success":
-        return END
-    name = last.name or ""
-    return name.removeprefix(_TRANSFER) if name.startswith(_TRANSFER) else END
+    for message in reversed(state["messages"]):
+        if not isinstance(message, ToolMessage):
+            break
+        name = message.name or ""
+        if name.startswith(_TRANSFER) and message.status == "success":
+            return name.removeprefix(_TRANSFER)
+    return END

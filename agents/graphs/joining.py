@@ -34,6 +34,7 @@ from countermand.agents.calls.langgraph_internals import (
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.transaction import logger
+from countermand.agents.graphs.answers import AnswerClaim
 from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches, spent_by_others, spent_on
 from countermand.agents.graphs.builtin_tools import takes_while_pending
 from countermand.agents.graphs.checks import session_limit
@@ -52,6 +53,9 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.tools.langchain import namesakes
 
+_REMEMBERED_ANSWERS = 10
+"""For how many of a run's last pauses a late answer is compared with the first. An older one is rejected."""
+
 
 class Joining:
     """How one run joins its thread.
@@ -59,6 +63,7 @@ class Joining:
     Attributes:
         input: The input to run the graph with. Joining may add notices to it, or give an answer its interrupt's id.
         config: The config to run the graph with, which has the stamp once the run has joined.
+        claim: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
     """
 
@@ -69,6 +74,7 @@ class Joining:
         self.config = start.config
         self.since = ""
         self._transaction = watcher.countermand_scope.transaction
+        self.claim = AnswerClaim(self._transaction, thread, start.input)
         self._watcher = watcher
         self._delivery = delivery
         self._kept_reads = kept
@@ -103,7 +109,7 @@ class Joining:
                 f"the thread {self.thread.id!r} has no checkpoint to resume, so the answer was not used: check the "
                 "config's ids, and use a checkpointer that outlasts a restart and that all processes share"
             )
-        return origin
+        return origin and replace(origin, is_answered=is_answer)
 
     async def _has_checkpoint(self, caller: Caller) -> bool:
         """Whether the run starts from a checkpoint. Call this once the thread's origin has been read."""
@@ -118,10 +124,19 @@ class Joining:
     async def join(self, origin: Origin | None, caller: Caller) -> None:
         """Continue or end the saga of the thread's checkpoint, and give the transaction what the thread knows.
 
+        If the input repeats an earlier answer, this only sets ``transaction.first``.
+
         Raises:
             CountermandError: The run can't take place. This includes ``SagaRolledBack`` and ``IncompatibleRelease``.
+            RunInProgress: The run has to wait for another. Read the origin again, and repeat this call.
         """
         transaction = self._transaction
+        if origin and self._is_resuming:
+            transaction.first = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga)
+            if transaction.first:
+                return
+            self.input = self.claim.input
+
         fork = await self._leave_branches(origin, caller)
         # ``before`` is the stamp that this run inherits.
         if origin is None:
@@ -434,6 +449,9 @@ class Joining:
         """Return the stamp of this run's checkpoints: its own saga, and what is still known of earlier ones."""
         transaction = self._transaction
         left_unresolved = [report.id for report, _ in fork.notices if is_unresolved(report)]
+        answered_at = before.answered_at if self._is_resuming else ()
+        if self.claim.checkpoint:
+            answered_at = without_repeats(*answered_at, self.claim.checkpoint)
         return Stamp(
             saga=transaction.remote.id,
             run=self._watcher.root.name,
@@ -446,6 +464,7 @@ class Joining:
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self._delivery.resumed_by)[-REMEMBERED:],
+            answered_at=answered_at[-_REMEMBERED_ANSWERS:],
         )
 
     async def _guard_remaining_effects(self, stamp: Stamp) -> None:

@@ -145,8 +145,8 @@ def _needs_notice(report: SagaReport) -> bool:
 async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaReport]:
     """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
     remote = transaction.saga(stamp.saga)
-    if stamp.may_stay_open and not transaction.remote.started:
-        progress = await remote.resume()
+    if stamp.may_stay_open and not transaction.remote.started and await _awaits_message(remote):
+        progress = await remote.resume(force=False)
         if progress is not None and progress.awaits_message:
             transaction.earlier = transaction.earlier.merged(stamp.earlier)
             await _adopt(transaction, remote, progress)
@@ -166,6 +166,11 @@ async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaR
     return reports
 
 
+async def _awaits_message(remote: RemoteSaga) -> bool:
+    progress = await remote.progress()
+    return progress is not None and progress.awaits_message
+
+
 # A run that is resumed.
 
 
@@ -177,6 +182,7 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
 
     Raises:
         CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
+        RunInProgress: The input is an answer, and another run is at work in that saga.
     """
     stamp = origin.stamp
     # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
@@ -188,7 +194,7 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
         )
 
     remote = transaction.saga(stamp.saga)
-    progress = await remote.resume()
+    progress = await remote.resume(force=not origin.is_answered)
     transaction.earlier = transaction.earlier.merged(stamp.earlier)
     if progress is None:
         return await _resume_without_saga(transaction, origin)
@@ -222,6 +228,7 @@ async def _resume_open(transaction: Transaction, stamp: Stamp, remote: RemoteSag
         first_part = await _current_report(transaction, stamp.finishes)
         is_intact = first_part.state is SagaState.COMMITTED or can_go_forward(first_part)
         if not is_intact:
+            remote.started = True
             await remote.end(_FIRST_PART_UNDONE)
             raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))
 

@@ -91,10 +91,10 @@ class MalformedCalls:
                 why = _NOT_JSON if args.get(_CUT_OFF) == _NOT_JSON else "the model did not finish writing this call"
                 scope = current_scope() or self._scope
                 scope.note_invalid(name, call_id, why)
-            _reject(name, _AGAIN)
+            reject_call(name, _AGAIN)
         # Of a call that was delivered twice, the first copy runs, and the second is rejected.
         if call_id in self._made_once:
-            _reject(name, "this call is a copy of another with the same id, and was not run")
+            reject_call(name, "this call is a copy of another with the same id, and was not run")
         if call_id in self._doubled:
             self._made_once.add(call_id)
 
@@ -189,7 +189,7 @@ def _is_complete(text: str) -> bool:
     return True
 
 
-def _reject(name: str, why: str) -> NoReturn:
+def reject_call(name: str, why: str) -> NoReturn:
     """Raise the one kind of error that a ``ToolNode`` gives to the model by default, instead of ending the run."""
-    problem = PydanticCustomError("cut_off", "{why}", {"why": why})
-    raise ValidationError.from_exception_data(name, [{"type": problem, "loc": (_CUT_OFF,), "input": None}])
+    problem = PydanticCustomError("not_run", "{why}", {"why": why})
+    raise ValidationError.from_exception_data(name, [{"type": problem, "loc": (name,), "input": None}])

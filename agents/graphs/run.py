@@ -15,6 +15,7 @@ A *delivery* is one run for a request with an idempotency key (deliveries.py). A
 that it has a saga (marks.py). The *recorder* is set if runs are recorded, for later replays.
 """
 
+import asyncio
 import time
 import uuid
 from collections.abc import Generator
@@ -27,10 +28,12 @@ from langgraph.errors import GraphDrained
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.closing import finish
-from countermand.agents.calls.langgraph_internals import awaited_nodes, configured, is_pause
+from countermand.agents.calls.langgraph_internals import CHECKPOINTER, awaited_nodes, configured, is_pause
 from countermand.agents.calls.positions import Level
+from countermand.agents.calls.remote import RunInProgress
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Finished, Served, TransactionOptions, logger
+from countermand.agents.graphs.checkpointer import GuardedCheckpointer
 from countermand.agents.graphs.checks import check_result, check_session_limit, needs_check
 from countermand.agents.graphs.deliveries import Delivery, Result, Start
 from countermand.agents.graphs.endings import GraphRun
@@ -39,8 +42,12 @@ from countermand.agents.graphs.kept_reads import KeptReads
 from countermand.agents.graphs.model_calls import model_handlers
 from countermand.agents.graphs.releases import check_release
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
-from countermand.agents.graphs.threads import Thread
+from countermand.agents.graphs.threads import Origin, Thread
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
+
+_FIRST_POLL = 0.05
+_LONGEST_POLL = 1.0
+"""Seconds between two attempts to join a thread on which another run is in progress."""
 
 
 class Run:
@@ -109,7 +116,10 @@ class Run:
         """The config to run the graph with."""
         config = self._joining.config if self._joining else self._start.config
         watched = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [*self._handlers, self.watcher]})
-        return config | {"callbacks": watched.get("callbacks")}
+        settings = {**(config.get("configurable") or {})}
+        if self._thread:
+            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction)
+        return config | {"callbacks": watched.get("callbacks"), "configurable": settings}
 
     @property
     def must_begin(self) -> bool:
@@ -155,12 +165,32 @@ class Run:
             return
 
         if not self._is_repeat:
-            await joining.join(origin, caller)
-            await self._take_over(caller)
+            await self._join_when_free(joining, origin, caller)
         elif origin is not None:
             # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
             # checkpoints must still name the thread's sagas.
             joining.stamp_checkpoints(origin.stamp)
+
+    async def _join_when_free(self, joining: Joining, origin: Origin | None, caller: Caller) -> None:
+        """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
+        transaction = self.transaction
+        delay = _FIRST_POLL
+        while True:
+            try:
+                await joining.join(origin, caller)
+                break
+            except RunInProgress:
+                if delay == _FIRST_POLL:
+                    caller.send({"countermand": "waiting", "thread": joining.thread.id})
+            await asyncio.sleep(delay)
+            # A dead run's saga has to be taken over before its lease ends.
+            delay = min(2 * delay, _LONGEST_POLL, transaction.remote.start.lease.total_seconds() / 10)
+            origin = await joining.read_origin(caller)
+
+        if transaction.first:
+            self.repeated = await self._delivery.result_of(transaction.first, caller)
+        else:
+            await self._take_over(caller)
 
     async def _continue_served(self, served: Served, caller: Caller) -> None:
         """Prepare to continue from the checkpoint of an earlier run of the same turn."""
@@ -207,6 +237,9 @@ class Run:
             await self._mark_end(None, caller)
             await self.transaction.save(pause=True)
             await self._save_recording()
+        # An interrupt that was left unanswered is raised again at once, while the answered tasks are still at work.
+        if self._joining and self.watcher.interrupt_ids - self._joining.claim.left_unanswered:
+            await self._release_claim(None, caller)
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         """Note how the graph has ended, and finish the transaction if it is the run's own.
@@ -218,6 +251,21 @@ class Run:
         Returns:
             None if a block around the run finishes the transaction, or if ``save`` has paused the saga already.
         """
+        try:
+            return await self._end(error, caller)
+        finally:
+            await self._release_claim(error, caller)
+
+    async def _release_claim(self, error: BaseException | None, caller: Caller) -> None:
+        """Let the runs continue that wait with an answer of their own."""
+        if self._joining is None:
+            return
+        # A graph returns its interrupts. If it raises an error that only pauses it, an answer did not fit its schema.
+        was_used = self.watcher.has_begun and not is_pause(error)
+        has_failed = bool(error or self.transaction.state.failure) or self.transaction.memo.decision.is_rollback
+        await self._joining.claim.release(caller, raised=self.watcher.interrupt_ids, used=was_used, failed=has_failed)
+
+    async def _end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         transaction = self.transaction
         if self._has_paused and isinstance(error, GeneratorExit):
             # The reader has left at the interrupt's chunk. By now another run may have resumed the saga.
@@ -269,6 +317,7 @@ class Run:
             if self.owns:
                 # The error is the rollback's cause anyway, and after a pivot the run may be resumed.
                 self.transaction.memo.stopped_by_error(root.name, root.step)
+                self.watcher.run_failed(error)
             else:
                 # The block around the run may handle the error, and try the run again.
                 self.watcher.endings.graph_ended(root, failed=True)

@@ -24,7 +24,7 @@ from uuid import UUID
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
-from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
 from typing_extensions import override
 
 from countermand.agents.calls.children import Children, Start, last_start
@@ -39,7 +39,7 @@ from countermand.agents.calls.langgraph_internals import (
     path_of,
     subgraph_number,
 )
-from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level, Position
+from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level, Position, is_handled
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.siblings import Place, Sibling, Siblings, Status
 from countermand.agents.calls.task import Task, agent_in
@@ -47,6 +47,8 @@ from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.calls.unfinished import Agent
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware
 from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
+from countermand.agents.graphs.handoff_guard import HandoffGuard, is_handoff_back
+from countermand.agents.graphs.malformed_calls import reject_call
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
 
@@ -66,6 +68,7 @@ class _Execution:
         children: The ``@task``s and subgraphs of all its task's attempts.
         may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
         detached: How many graphs with a thread of their own the attempt has run.
+        error: What the attempt has raised.
     """
 
     id: str
@@ -77,6 +80,7 @@ class _Execution:
     children: Children
     may_call: Sequence[str]
     detached: int = 0
+    error: BaseException | None = None
 
 
 class Renumbering(NamedTuple):
@@ -112,6 +116,7 @@ class TaskWatcher(GraphCallbackHandler):
         output: What that graph has returned.
         endings: Sees whether its agents finish.
         at_breakpoints: The subgraphs of the tasks that a breakpoint within them has paused.
+        interrupt_ids: The ids of the interrupts that tasks have raised.
         renumbering: Set until the first task shows how many supersteps an update or a fork has inserted.
     """
 
@@ -127,6 +132,8 @@ class TaskWatcher(GraphCallbackHandler):
         self.endings = Endings(outer.transaction, options.may_end_early)
         self.renumbering: Renumbering | None = None
         self.at_breakpoints: list[Subgraph] = []
+        self.interrupt_ids: set[str] = set()
+        self._handoffs = HandoffGuard(outer.transaction, self.endings)
         self._transaction = outer.transaction
         self._memo = outer.transaction.memo
         # By LangGraph's id of a task, its latest attempt.
@@ -160,6 +167,7 @@ class TaskWatcher(GraphCallbackHandler):
             # The first LangChain run is the outermost graph.
             self._graphs[run_id] = self.root
             self._within[run_id] = None
+            self._memo.running_graphs.add(((), self.root.name))
             return
 
         metadata = metadata or {}
@@ -169,7 +177,11 @@ class TaskWatcher(GraphCallbackHandler):
         outer = self._within.get(parent_run_id)
         # The runnables within a task have its metadata, too.
         is_within_that_task = outer is not None and outer.id == task_id
-        if task_id and parent_run_id in self._within and not is_within_that_task:
+        # After a handoff, LangGraph runs the node's routers outside of its task's LangChain run.
+        earlier = self._executions.get(task_id)
+        if earlier and isinstance(earlier.error, ParentCommand) and self._parents[earlier.run_id] == parent_run_id:
+            execution = earlier
+        elif task_id and parent_run_id in self._within and not is_within_that_task:
             execution = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
         else:
             execution = outer or self._executions.get(task_id)
@@ -196,11 +208,17 @@ class TaskWatcher(GraphCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         execution = self._within.get(run_id)
         if graph := self._graphs.get(run_id):
-            self._end_graph(graph, execution, error)
+            hidden = self._hidden_by_handoff(graph) if isinstance(error, ParentCommand) else None
+            self._end_graph(graph, execution, hidden or error)
+            if hidden:
+                raise hidden
             return
 
         failed_task = self._task_of(run_id)
         if failed_task:
+            failed_task.error = error
+            if isinstance(error, ParentCommand):
+                self._handoffs.task_left_graph(failed_task.speaker, error)
             # The node returns no answers, so nothing shows which of those calls it has made.
             self._note_plain_functions(failed_task.graph, failed_task.may_call)
         if execution and isinstance(error, GraphInterrupt):
@@ -237,6 +255,7 @@ class TaskWatcher(GraphCallbackHandler):
         self._note_within_task(run_id, parent_run_id)
         self._tool_names[run_id] = name
         self.endings.tool_started(name)
+        self._transaction.graph_tools.tool_started(name, metadata or {})
 
         execution = self._within[run_id]
         if execution and not execution.task.messages:
@@ -258,6 +277,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        self._check_handoff(run_id, output)
         # A tool with ``handle_tool_error`` returns its error.
         has_failed = error_in(output) is not None
         self._end_call(run_id, Status.FAILED if has_failed else Status.SUCCEEDED)
@@ -325,6 +345,40 @@ class TaskWatcher(GraphCallbackHandler):
             if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
                 scope = current_scope() or self.countermand_scope
                 scope.note_invalid(name, None, "its arguments are invalid")
+
+    def run_failed(self, error: BaseException | None) -> None:
+        """Require the tasks through which an error has ended the run to run again, before a resumed run commits."""
+        for execution in [*self._executions.values()]:
+            if execution.error is error and not _is_in_handler(execution) and execution.graph.resumable:
+                self._memo.unfinished.task_paused(execution.task.position, execution.speaker.agent.path)
+
+    def _check_handoff(self, run_id: UUID, output: object) -> None:
+        """Give the model an error in place of a handoff that can't take place together with its other calls."""
+        execution = self._within.get(run_id)
+        place = execution.task.places.get(run_id) if execution else None
+        if execution is None or place is None:
+            return
+        if reason := self._handoffs.review(self._innermost_scope(), execution.task, execution.speaker, place, output):
+            self._end_call(run_id, Status.FAILED)
+            self._note_failure(run_id)
+            reject_call(place.call.name, reason)
+
+    def _hidden_by_handoff(self, graph: GraphRun) -> Exception | None:
+        """The error or the interrupts of the tasks parallel to a handoff, which LangGraph would drop.
+
+        Raised in the handoff's place, they let the graph be retried or resumed. The handoff's task then runs again.
+        """
+        tasks = [each for each in [*self._executions.values()] if each.graph is graph and not self._caller_of(each)]
+        pauses: list[GraphInterrupt] = []
+        for execution in tasks:
+            error = execution.error
+            if any(is_handled(execution.task.position, by=other.task.position) for other in tasks):
+                continue
+            if isinstance(error, GraphInterrupt):
+                pauses.append(error)
+            elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
+                return error
+        return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]]) if pauses else None
 
     def _task_of(self, run_id: UUID) -> _Execution | None:
         """Return the attempt that a LangChain run is; None for a runnable within a task."""
@@ -508,11 +562,11 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
         """Note how a subgraph has ended. ``Run`` does that for the outermost graph, which has no ``outer`` task."""
+        self._memo.running_graphs.discard((graph.parent, graph.name))
         if outer is None:
             return
         # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
         self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
-        self._memo.running_graphs.discard((graph.parent, graph.name))
 
         has_own_thread = graph.name.startswith(DETACHED)
         is_interrupted = isinstance(error, GraphInterrupt)
@@ -524,6 +578,9 @@ class TaskWatcher(GraphCallbackHandler):
                 outer.children.set_paused(child)
         if error is None:
             self._memo.graph_returned(graph.parent, graph.name)
+            self._handoffs.graph_returned(graph)
+        elif isinstance(error, ParentCommand):
+            self._handoffs.graph_left(graph, error)
 
         # An interrupted subgraph has not ended, since it is resumed with the run. But a graph with its own thread
         # returns at its interrupt, and the outer graph continues without it. So that counts as a failure.
@@ -547,7 +604,9 @@ class TaskWatcher(GraphCallbackHandler):
         """
         this_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages))
         for message in this_turn:
-            if isinstance(message, ToolMessage) and message.name and self._is_undeclared(message.name, graph):
+            if not isinstance(message, ToolMessage) or is_handoff_back(message):
+                continue
+            if message.name and self._is_undeclared(message.name, graph):
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
 
     def _unanswered_undeclared(self, graph: GraphRun) -> list[str]:
@@ -602,9 +661,9 @@ class TaskWatcher(GraphCallbackHandler):
         position = execution.task.position
         if caller := self._caller_of(execution):
             caller.children.set_paused(cast("Child", position[-1].child))
-        # An error handler need not run again: its node may succeed when the run is resumed.
-        is_handler = any(level.path.startswith(HANDLER) for level in position)
-        if is_handler or execution.task.is_left_over or not execution.graph.resumable:
+        if not is_breakpoint(interrupt):
+            self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
+        if _is_in_handler(execution) or execution.task.is_left_over or not execution.graph.resumable:
             return
         path = execution.speaker.agent.path
         self._memo.unfinished.task_paused(position, path)
@@ -641,6 +700,11 @@ class TaskWatcher(GraphCallbackHandler):
 def is_failure(error: BaseException | None) -> bool:
     """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
     return error is not None and not isinstance(error, GraphBubbleUp) and not is_pause(error)
+
+
+def _is_in_handler(execution: _Execution) -> bool:
+    """Whether a task is part of an error handler. That need not run again: its node may succeed on resume."""
+    return any(level.path.startswith(HANDLER) for level in execution.task.position)
 
 
 def _last_calls(

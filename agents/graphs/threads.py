@@ -24,7 +24,7 @@ from typing import Any, Literal, Self, cast
 from langchain_core.messages import BaseMessage, RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, PendingWrite
 from langgraph.constants import END
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder, Pregel
@@ -37,6 +37,7 @@ from countermand.agents.calls.langgraph_internals import (
     NO_ANSWER,
     NO_TASK,
     Graph,
+    awaited_nodes,
     has_failed_with,
     has_unaddressed_answer,
     interrupt_writes,
@@ -85,6 +86,7 @@ class Stamp(Frozen):
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
         asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
         resumed_by: The digests of the idempotency keys with which the thread was resumed.
+        answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
     """
 
     format: Literal[1] = 1
@@ -98,6 +100,7 @@ class Stamp(Frozen):
     since: str = ""
     asks: tuple[str, ...] = ()
     resumed_by: tuple[str, ...] = ()
+    answered_at: tuple[str, ...] = ()
 
 
 def without_repeats(*saga_ids: str) -> tuple[str, ...]:
@@ -134,12 +137,14 @@ class Origin:
         written: When that checkpoint was written.
         run_id: The id that a server has given to the earlier run, if one has.
         is_named: The new run names its checkpoint, as a replay does.
-        is_unfinished: A task of the earlier run has failed, or was interrupted.
+        writes: That checkpoint's pending writes.
+        is_final: The thread has no node left to run.
         is_paused_here: The very checkpoint that the new run starts from has interrupts without an answer.
         interrupts: Those interrupts; or if that checkpoint has none, those that an update has come after.
         was_turned_away: A task of the earlier run has failed with ``Overloaded``.
         keeps_answer: The starting checkpoint still has an earlier answer that was given without an interrupt's id.
         listed: The interrupts that it lists, by the ids of their tasks. A task whose question was withdrawn has none.
+        is_answered: The new run's input answers an interrupt.
     """
 
     stamp: Stamp
@@ -149,12 +154,24 @@ class Origin:
     written: datetime
     run_id: object
     is_named: bool
-    is_unfinished: bool
+    writes: Sequence[PendingWrite]
+    is_final: bool
     is_paused_here: bool
     interrupts: tuple[Interrupt, ...]
     was_turned_away: bool
     keeps_answer: bool
     listed: dict[str, tuple[Interrupt, ...]]
+    is_answered: bool = False
+
+    @property
+    def checkpoint_id(self) -> str:
+        """The id of the checkpoint that the earlier run has written."""
+        return self.config.get("configurable", {})["checkpoint_id"]
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether a task of the earlier run has failed, or was interrupted."""
+        return bool(self.writes)
 
     def with_stamp(self, **changes: object) -> Self:
         """Return a copy with some fields of its stamp changed, as if the checkpoint belonged to another saga."""
@@ -262,7 +279,8 @@ class Thread:
             written=datetime.fromisoformat(saved.checkpoint["ts"]),
             run_id=saved.metadata.get("run_id"),
             is_named=self.checkpoint_id is not None,
-            is_unfinished=bool(saved.pending_writes),
+            writes=saved.pending_writes or [],
+            is_final=not awaited_nodes(start),
             is_paused_here=bool(interrupts[0]),
             interrupts=next((pending for pending in interrupts if pending), ()),
             was_turned_away=has_failed_with(start, Overloaded),

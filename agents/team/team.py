@@ -14,7 +14,7 @@ from pydantic import Field, JsonValue, model_validator
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.graphs.handoffs import HANDOFFS, SharedState, handoff, next_agent
+from countermand.agents.graphs.handoffs import SharedState, handoff, next_agent
 from countermand.agents.graphs.turn_context import TurnContext
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.packs import ChatModel, Pack
@@ -139,8 +139,6 @@ class Team(Frozen):
             policy=self._policy_with_agents(),
             keep_open=self.keep_open,
             budgets=self.model_budgets,
-            # A handoff has no effect. Without this, a rollback would report it as a call that it could not undo.
-            reads=[HANDOFFS],
         )
 
     @property

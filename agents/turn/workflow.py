@@ -37,12 +37,12 @@ from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult,
 from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
     RISK,
+    ClientRequest,
     Decision,
     DescribedTool,
     EndRequest,
     ModelDecision,
     OpenTransaction,
-    WithDecisions,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.executor import Executor
@@ -203,7 +203,7 @@ class GraphTurn(ApplicationSaga):
         return self._result()
 
     @override
-    def _record(self, request: WithDecisions) -> None:
+    def _record(self, request: ClientRequest) -> None:
         """Record a request's model decisions. Roll back if the request reaches a workflow that was reset."""
         super()._record(request)
         self._requests += 1

@@ -41,7 +41,6 @@ _OUR_PREFIX = "countermand."
 
 # These are allowed without an argument. They only end a session, or change how long a saga waits.
 _SIGNALS_WITHOUT_ARGUMENT = {"countermand.close", "countermand.renew"}
-_UPDATES_WITHOUT_ARGUMENT = {"countermand.resume"}
 
 
 class BlockedLoopWatch(Interceptor):
@@ -160,8 +159,7 @@ class _RequireArguments(WorkflowInboundInterceptor):
 
     @override
     async def handle_update_handler(self, input: HandleUpdateInput) -> object:
-        needs_argument = input.update.startswith(_OUR_PREFIX) and input.update not in _UPDATES_WITHOUT_ARGUMENT
-        if needs_argument and not input.args:
+        if input.update.startswith(_OUR_PREFIX) and not input.args:
             raise ApplicationError(f"the update {input.update} needs an argument")
         return await super().handle_update_handler(input)
 

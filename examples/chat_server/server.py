@@ -17,7 +17,7 @@ from langgraph.types import Command
 from pydantic import BaseModel
 from tickets import charge_card, hold_seat
 
-from countermand import Countermand, IdempotencyError, NothingToResume, Policy, Principal, SagaState
+from countermand import AnswerConflict, Countermand, IdempotencyError, NothingToResume, Policy, Principal, SagaState
 from countermand.testing import load_model
 
 USERS_BY_TOKEN = {"demo-token": "ada"}
@@ -132,5 +132,7 @@ async def decide(
     # The answer names its approval. Without the id, an answer that is sent twice could approve the next call too.
     try:
         return await chat.run(Command(resume={approval_id: {"decisions": [{"type": decision.type}]}}))
+    except AnswerConflict as error:
+        raise HTTPException(409, "this approval was already decided otherwise") from error
     except NothingToResume as error:
         raise HTTPException(404) from error

@@ -27,13 +27,23 @@ from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, ModelRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import (
+    CallRequest,
+    ClientRequest,
+    Ended,
+    EndRequest,
+    ModelRequest,
+    OpenTransaction,
+    Pause,
+    Reply,
+)
 from countermand.saga.driven.workflow import HAS_ENDED, ApplicationSaga
 from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.transaction import STATUS
 
 T = TypeVar("T")
+RequestT = TypeVar("RequestT", bound=ClientRequest)
 
 _IN_FLIGHT = 8
 """Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
@@ -100,7 +110,7 @@ class DrivenTransaction:
 
     async def call(self, request: CallRequest) -> Reply:
         """Run a call as a step. If the caller is cancelled, the saga stops the call and undoes it."""
-        request = request.model_copy(update={"client": self.start.client})
+        request = self._from_this_client(request)
         async with self._slots:
             try:
                 return await self._reply("countermand.call", request, request.id)
@@ -114,13 +124,13 @@ class DrivenTransaction:
 
     async def admit_model(self, request: ModelRequest) -> Reply:
         """Wait until the budgets cover another model call. Cancelling this does not withdraw the request."""
-        request = request.model_copy(update={"client": self.start.client})
+        request = self._from_this_client(request)
         async with self._slots:
             return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
 
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
-        request = request.model_copy(update={"client": self.start.client})
+        request = self._from_this_client(request)
         return await self._despite_congestion(lambda: self._end(request))
 
     async def _end(self, request: EndRequest) -> Ended:
@@ -137,6 +147,10 @@ class DrivenTransaction:
         # The workflow has closed before it could answer, so its own result says how the saga has ended.
         return await self.handle.result()
 
+    async def pause(self, request: Pause) -> None:
+        """Store the client's notes, and pause the transaction if the request has a deadline."""
+        await if_found(self.handle.signal(ApplicationSaga.pause, self._from_this_client(request)))
+
     async def status(self) -> SagaReport:
         """Query the transaction's report: its steps, and the calls that wait for a person."""
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
@@ -145,6 +159,9 @@ class DrivenTransaction:
         """Renew the lease, unless a call is under way: the lease does not run during a call, and restarts after it."""
         if not self._accepted_calls:
             await if_found(self.handle.signal(ApplicationSaga.renew))
+
+    def _from_this_client(self, request: RequestT) -> RequestT:
+        return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
 
     async def _send(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
         """Send an update once, and wait for its reply. Only its acceptance needs a place from ``admit``."""

@@ -2,6 +2,9 @@
 
 Say the lease is 30 s. A client renews it every 10 s, and with each request. If its process dies, the saga is rolled
 back 30 s after the last renewal. A run that waits for a person pauses the saga instead, and names a longer time.
+
+One client holds the lease at a time: the one that has started the saga, or has resumed it last. The saga rejects the
+requests of any other, so two runs never mix their calls.
 """
 
 from collections.abc import Generator
@@ -10,17 +13,22 @@ from datetime import timedelta
 
 from temporalio import workflow
 
+TAKEOVER_AFTER = 0.5
+"""The share of a lease after which a silent client has missed a renewal, and others no longer wait for it."""
+
 
 class Lease:
     """The time that a client has left.
 
     Attributes:
+        holder: The token of the client that holds the lease.
         duration: How long the client may be silent at present.
         is_paused: Whether the client has left on purpose, for another client to resume the saga.
         awaits_message: Whether the client's run has ended, and the thread's next message may continue the saga.
     """
 
-    def __init__(self, duration: timedelta) -> None:
+    def __init__(self, duration: timedelta, holder: str) -> None:
+        self.holder = holder
         self.duration = duration
         self.is_paused = False
         self.awaits_message = False
@@ -32,6 +40,13 @@ class Lease:
     def is_serving(self) -> bool:
         """Whether the saga is working on a call of the client's."""
         return self._requests > 0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the holder is still at work: it has neither paused the saga nor missed a renewal."""
+        if self.is_paused:
+            return False
+        return self.is_serving or workflow.now() < self._renewed + TAKEOVER_AFTER * self._usual_duration
 
     @property
     def time_left(self) -> timedelta:
@@ -56,15 +71,16 @@ class Lease:
     def pause(self, deadline: timedelta | None, *, for_message: bool) -> None:
         """Give the next client until ``deadline`` to resume the saga.
 
-        Without a deadline, the present client has only sent its notes, and is still there.
+        Without a deadline, the present client has only sent its notes. A parallel task may do so after the pause.
         """
         self.duration = deadline or self.duration
-        self.is_paused = deadline is not None
+        self.is_paused = self.is_paused or deadline is not None
         self.awaits_message = for_message
         self.renew()
 
-    def resume(self) -> None:
-        """Give a new client the usual time."""
+    def resume(self, holder: str) -> None:
+        """Give the lease to a new client, with the usual time."""
+        self.holder = holder
         self.duration = self._usual_duration
         self.is_paused = False
         self.renew()

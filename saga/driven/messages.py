@@ -61,6 +61,15 @@ Rollback = Literal["on_refusal", "on_error", "on_request"]
 ClientNumber = Annotated[int, Field(exclude_if=not_)]
 """A saga that starts its own clients numbers them from 1, and rejects all but the latest. Any other client has 0."""
 
+LeaseToken = Annotated[str, Field(exclude_if=not_)]
+"""Identifies a client as the holder of its saga's lease. Empty for a client that the saga has started itself."""
+
+TAKEN_OVER = "TakenOver"
+"""The type of the error with which a saga rejects a client that does not hold its lease."""
+
+RUN_IN_PROGRESS = "RunInProgress"
+"""The type of the error with which a saga rejects a request that has to wait for the holder of its lease."""
+
 
 # A tool without its code. A workflow that is given one replays on any worker, and after the tool has changed.
 
@@ -132,6 +141,7 @@ class OpenTransaction(Frozen):
         rollback: What undoes its finished calls.
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
+        holder: The token of the client that starts the saga, and so holds its lease.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -146,6 +156,7 @@ class OpenTransaction(Frozen):
     rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0
+    holder: LeaseToken = ""
 
 
 class ModelDecision(Frozen):
@@ -181,17 +192,24 @@ class RefusedCall(Frozen):
 Decision = ModelDecision | RefusedCall
 
 
-class WithDecisions(Frozen):
-    """A request that also reports the model calls and the refusals (``decisions``) that were made before it."""
+class ClientRequest(Frozen):
+    """What every request of a client has.
+
+    Attributes:
+        decisions: The model calls and the refusals that were made before it.
+        client: The sender's number.
+        holder: The sender's lease token. A request to end another run's saga has none.
+    """
 
     decisions: tuple[Decision, ...] = Field(default=(), exclude_if=not_)
+    client: ClientNumber = 0
+    holder: LeaseToken = ""
 
 
-class ModelRequest(WithDecisions):
+class ModelRequest(ClientRequest):
     """Asks whether the budgets cover another model call."""
 
     budgets: ModelBudgets
-    client: ClientNumber = 0
     agent: str | None = None
 
 
@@ -258,7 +276,7 @@ class CallDetails(Frozen):
     new_names: dict[str, str] = Field(default={})
 
 
-class CallRequest(WithDecisions):
+class CallRequest(ClientRequest):
     """A call of a tool.
 
     Attributes:
@@ -274,7 +292,6 @@ class CallRequest(WithDecisions):
     question: str = Field(default="", exclude_if=not_)
     details: CallDetails
     notes: Notes = Notes()
-    client: ClientNumber = 0
 
     @field_serializer("details")
     def _without_defaults(self, details: CallDetails) -> JsonObject:
@@ -282,7 +299,7 @@ class CallRequest(WithDecisions):
         return details.model_dump(mode="json", exclude_defaults=True)
 
 
-class EndRequest(WithDecisions):
+class EndRequest(ClientRequest):
     """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``.
 
     A ``commit`` with a ``reason`` is that of a run with a flaw, whose saga ends as ``kept``.
@@ -292,7 +309,6 @@ class EndRequest(WithDecisions):
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
     advice: str = Field(default="", exclude_if=not_)
-    client: ClientNumber = 0
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 
@@ -321,7 +337,7 @@ class Reply(Frozen):
     ended: Ended | None = None
 
 
-class Pause(WithDecisions):
+class Pause(ClientRequest):
     """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
 
     ``for_message``: the client's run has ended, and the next run may continue the transaction.
@@ -331,7 +347,18 @@ class Pause(WithDecisions):
     seen: SessionState
     deadline: timedelta | None = None
     for_message: bool = False
-    client: ClientNumber = 0
+
+
+class ResumeRequest(Frozen):
+    """Asks for a saga's lease.
+
+    Attributes:
+        holder: The token of the new client.
+        force: Take the lease even if its holder seems to be at work, as ``invoke(None)`` does after a crash.
+    """
+
+    holder: str
+    force: bool
 
 
 class Progress(Frozen):

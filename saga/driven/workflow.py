@@ -26,9 +26,12 @@ from countermand.saga.driven.lease import Lease
 from countermand.saga.driven.messages import (
     CONTINUES_KEPT,
     DECISION,
+    RUN_IN_PROGRESS,
+    TAKEN_OVER,
     UNDECLARED,
     AnyObject,
     CallRequest,
+    ClientRequest,
     Ended,
     EndRequest,
     ModelRequest,
@@ -37,8 +40,8 @@ from countermand.saga.driven.messages import (
     Pause,
     Progress,
     Reply,
+    ResumeRequest,
     Wish,
-    WithDecisions,
 )
 from countermand.saga.driven.model_log import ModelLog
 from countermand.saga.driven.questions import Questions, refusal_after_answer
@@ -87,7 +90,7 @@ class ApplicationSaga:
             self._dry_run = DryRun()
             self._guard = self._guard.for_dry_run()
         self._models = ModelLog(self._guard, start.agent)
-        self._lease = Lease(start.lease)
+        self._lease = Lease(start.lease, start.holder)
         self._calls = Calls()
         self._questions = Questions(self._saga, self._guard, start, self._is_over)
         self._scripts = Scripts(self._saga, self._guard, self._dry_run, prepare=self._prepare, admit=self._register)
@@ -153,7 +156,7 @@ class ApplicationSaga:
 
     @call.validator
     def _check_call(self, request: CallRequest) -> None:
-        self._check_client(request.client)
+        self._check_client(request)
 
     @workflow.update(name="countermand.admit_model")
     async def admit_model(self, request: ModelRequest) -> Reply:
@@ -170,7 +173,7 @@ class ApplicationSaga:
 
     @admit_model.validator
     def _check_model(self, request: ModelRequest) -> None:
-        self._check_client(request.client)
+        self._check_client(request)
 
     @workflow.update(name="countermand.end")
     async def end(self, request: EndRequest) -> Ended:
@@ -182,12 +185,32 @@ class ApplicationSaga:
 
     @end.validator
     def _check_end(self, request: EndRequest) -> None:
-        self._check_client(request.client)
+        is_from_other_run = bool(self._lease.holder) and not request.holder
+        if not is_from_other_run:
+            self._check_client(request)
+        elif self._has_reached_pivot():
+            # Nothing could be undone, so stopping the run would only leave its work half done.
+            self._check_not_active()
 
-    def _check_client(self, number: int) -> None:
+    def _check_client(self, request: ClientRequest) -> None:
         """Reject a request from a replaced client, which may still be running and may have chosen other calls."""
-        if number != self._client:
+        if request.client != self._client:
             raise ApplicationError("another worker has taken this run over")
+        if request.holder != self._lease.holder:
+            raise ApplicationError("another run holds the lease", type=TAKEN_OVER)
+
+    def _check_not_active(self) -> None:
+        """Reject a request while the lease's holder is at work.
+
+        Its sender tries again. Waiting here would use up the ten updates in flight that Temporal allows a workflow.
+        """
+        if self._lease.is_active and not self._is_over():
+            raise ApplicationError("the saga's run is in progress", type=RUN_IN_PROGRESS)
+
+    def _has_reached_pivot(self) -> bool:
+        """Whether an irreversible call is made or under way, in this saga or in the one whose run it finishes."""
+        launched = [step for step in self._saga.steps if step.task is not None]
+        return bool(self._start.carried.calls) or any(step.irreversible and step.may_be_in_effect for step in launched)
 
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
@@ -204,20 +227,20 @@ class ApplicationSaga:
         """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
         self._record(pause)
         # A signal can't be rejected. The model calls of a replaced client count, and the rest is ignored.
-        if pause.client != self._client:
+        if pause.client != self._client or pause.holder != self._lease.holder:
             return
         self._note(pause.notes)
         self._learn(pause.seen)
         self._lease.pause(pause.deadline, for_message=pause.for_message)
 
     @workflow.update(name="countermand.resume")
-    async def resume(self) -> Progress:
+    async def resume(self, request: ResumeRequest) -> Progress:
         """Hand the transaction to a client, once the calls of the previous client have their outcomes, or are pending.
 
         The result says whether the saga was ``paused`` until now. If it was not, the previous client is gone.
         """
         was_paused = self._lease.is_paused
-        self._lease.resume()
+        self._lease.resume(request.holder)
         # A request that waits for a pending step is still being served, perhaps for days.
         await workflow.wait_condition(lambda: not self._lease.is_serving or bool(self._saga.pending))
         if self._is_over():
@@ -226,6 +249,11 @@ class ApplicationSaga:
         # Only now, because the new client has to learn that the saga was waiting for its message.
         self._lease.awaits_message = False
         return progress
+
+    @resume.validator
+    def _check_resume(self, request: ResumeRequest) -> None:
+        if not request.force:
+            self._check_not_active()
 
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
@@ -257,7 +285,7 @@ class ApplicationSaga:
         self._calls.orphan_running_steps()
         return self._client
 
-    def _record(self, request: WithDecisions) -> None:
+    def _record(self, request: ClientRequest) -> None:
         """Log the model calls that a request reports. If a budget can't count them, the saga is rolled back."""
         try:
             self._models.record(request.decisions)

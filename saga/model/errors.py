@@ -15,6 +15,7 @@
     ├── ToolMissing                  load the pack of a tool that a graph or a history names
     ├── IncompatibleRelease          resume the run on a release that has its nodes and tools; nothing was done
     ├── NothingToResume              check the thread's id and its checkpointer; nothing was done
+    ├── AnswerConflict               another answer to the interrupt came first; nothing was done
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── Overloaded                   try again later, or in another process; nothing was done
     ├── SagaFailed                   final: the saga can only be rolled back now
@@ -211,8 +212,33 @@ class IncompatibleRelease(CountermandError, RuntimeError):
     """
 
 
+class AnswerConflict(CountermandError, RuntimeError):
+    """An interrupt already has a different answer, as from another reviewer. This answer was not used.
+
+    It is a ``RuntimeError`` too, so that LangGraph's server shows its text.
+
+    Attributes:
+        interrupt_id: The id of that interrupt.
+
+    Example::
+
+        def review(agent, config, interrupt_id, decision):
+            try:
+                return agent.invoke(Command(resume={interrupt_id: decision}), config)
+            except AnswerConflict:
+                return "Somebody else has already decided."
+    """
+
+    def __init__(self, interrupt_id: str) -> None:
+        super().__init__(
+            f"the interrupt {interrupt_id} already has a different answer, so this one was not used: read the "
+            "thread's state for the outcome, or pass None as the input to continue a run that has stopped"
+        )
+        self.interrupt_id = interrupt_id
+
+
 class NothingToResume(CountermandError, RuntimeError):
-    """An answer was sent to a thread that has no checkpoint, so no run there can have asked for it.
+    """An answer was sent to a thread that has no checkpoint, or whose run has not raised the interrupt it names.
 
     Nothing was done. The thread's id may be wrong, or a restart has emptied an ``InMemorySaver``. Like
     ``IncompatibleRelease``, it is a ``RuntimeError`` too, so that LangGraph's server shows its text.

@@ -14,7 +14,8 @@ from countermand.tools import EffectOptions, SagaTool, ToolOptions
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent Budget Conversation Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
+        Agent AnswerConflict Budget Conversation Cost Countermand CountermandError CountermandPlugin EncryptionError
+        Execution Failed
         Frozen Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal Probed SagaReport
         SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused ToolUnavailable Toolset

@@ -46,7 +46,7 @@ class ReplayOptions:
         except re.error as error:
             raise OptionInvalid(f"volatile is {self.volatile!r}, which is no regular expression: {error}") from error
 
-    def real_tools(self, bundle: Bundle, reads: Collection[str]) -> RealTools:
+    def real_tools(self, bundle: Bundle, reads: Collection[str], handoffs: Collection[str]) -> RealTools:
         """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``OptionInvalid``."""
         for pattern in self.real:
             if not any(fnmatchcase(name, pattern) for name in bundle.tools):
@@ -54,8 +54,8 @@ class ReplayOptions:
                 raise OptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
         # ``part_of_graph`` names the undeclared tools that must run because no result can replace them, such as a
         # handoff. But a file alone must not make a tool run: the user has to list it in ``real``, or the graph's code
-        # has to call it harmless, in ``reads``.
-        steering: set[str] = set()
+        # has to call it harmless, in ``reads`` or by marking it as a handoff.
+        steering = set(handoffs)
         for pattern in reads:
             steering.update(name for name in bundle.runs.part_of_graph if fnmatchcase(name, pattern))
         real = RealTools(["*"] if self.record else self.real, steering)

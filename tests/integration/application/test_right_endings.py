@@ -14,6 +14,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, RetryPolicy
 from typing_extensions import override
 
@@ -191,6 +192,48 @@ def test_a_run_is_resumed_within_its_subagent(sagas: Countermand, desk: Desk, po
     agent.invoke(None, THREAD)
     report = sagas.report(agent, THREAD)
     assert (desk.booked, post.sent, report and report.state) == (["a", "b"], ["a"], SagaState.COMMITTED)
+
+
+def with_failing_router(desk: Desk, post: Mail) -> Any:
+    mail = post.tool()
+    outages = [ConnectionError("the routing service is down")]
+
+    def route(_state: object) -> str:
+        if outages:
+            raise outages.pop()
+        return "ship"
+
+    builder: Any = StateGraph(MessagesState).add_edge(START, "pay").add_conditional_edges("pay", route, ["ship"])
+    builder.add_node("pay", lambda _: {"messages": [mail("receipt")]})
+    return builder.add_node("ship", lambda _: desk.book("parcel") and None)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("nested", [False, True])
+def test_a_run_whose_router_has_failed_is_finished(
+    sagas: Countermand, desk: Desk, post: Mail, nested: bool, durability: str
+) -> None:
+    builder = with_failing_router(desk, post)
+    saver = InMemorySaver()
+    graph = sagas.wrap(chain(builder.compile(), checkpointer=saver) if nested else builder.compile(saver))
+    with pytest.raises(SagaRolledBack):
+        graph.invoke(GO, THREAD, durability=durability)
+
+    result = graph.invoke(None, THREAD, durability=durability)
+
+    assert (result.report.state, post.sent, desk.booked) == (SagaState.COMMITTED, ["receipt"], ["parcel"])
+
+
+def test_a_run_that_skips_its_failed_task_does_not_commit(sagas: Countermand, desk: Desk, post: Mail) -> None:
+    graph = sagas.wrap(with_failing_router(desk, post).compile(InMemorySaver()))
+    with pytest.raises(SagaRolledBack):
+        graph.invoke(GO, THREAD)
+    graph.update_state(THREAD, None, as_node=END)
+
+    with pytest.raises(SagaRolledBack, match="stopped at pay") as failed:
+        graph.invoke(None, THREAD)
+
+    assert (failed.value.report.state, desk.made) == (SagaState.NEEDS_ATTENTION, [])
 
 
 def test_two_resumes_at_once_make_the_remaining_calls_once(stopped: Stopped, desk: Desk, post: Mail) -> None:

@@ -466,7 +466,7 @@ def test_a_question_that_a_node_swallows_was_never_answered(sagas: Countermand, 
 
     graph = chain(desk.agent("book:flight"), careless, checkpointer=InMemorySaver())
 
-    assert_rolled_back(sagas.wrap(graph), desk, "paused at node1/node0")
+    assert_rolled_back(sagas.wrap(graph), desk, "stopped at node1/node0")
 
 
 # The check.

@@ -103,4 +103,4 @@ POLICY = Policy(
 )
 
 sagas = Countermand(DEMO, name="order-desk")
-desk = sagas.wrap(graph.compile(name="order_desk"), policy=POLICY, reads=["transfer_to_*"])
+desk = sagas.wrap(graph.compile(name="order_desk"), policy=POLICY)

@@ -1,0 +1,216 @@
+# LangGraph's commands and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Makes each handoff either happen or return an error, and accounts for the results that one drops.
+
+A handoff is usually a tool that returns ``Command(graph=Command.PARENT)``. That ends the agent's graph, and the parent
+gets only what is in the command. The results of the message's other calls are dropped, and so are their interrupts. A
+handoff by ``return_direct`` has the opposite problem: next to an ordinary call, it reports success and ends nothing.
+
+So such a handoff gets an error, and the model repeats it once it has read the other results::
+
+    model: book(flight), transfer_to_hotels()
+    tools: "booked"      error: call it again, on its own
+    model: transfer_to_hotels()
+
+That needs a ``ToolNode`` to deliver the error, and a tool without effects, since its code runs twice. Any other handoff
+takes place, and the memo learns which results it has dropped.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, fields, is_dataclass, replace
+from itertools import takewhile
+from typing import Any, NamedTuple, TypeGuard
+
+from langchain_core.messages import BaseMessage, ToolMessage
+from langgraph.errors import ParentCommand
+from langgraph.types import Command, Send
+from pydantic import BaseModel
+
+from countermand.agents.calls.positions import CALLED, Position, is_below
+from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.siblings import Place, Sibling
+from countermand.agents.calls.task import Task
+from countermand.agents.calls.transaction import Transaction
+from countermand.agents.calls.unfinished import Stop
+from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
+
+_CALL_ALONE = (
+    "the handoff did not happen, because its message has other calls. Read their results, and then call it again as "
+    "the only call of a message"
+)
+_ONLY_ONE = "this handoff did not happen, because another handoff came first in its message"
+
+
+class _GraphExit(NamedTuple):
+    """A task that has sent a command to its parent graph, and the exception that carries the command."""
+
+    speaker: Speaker
+    signal: ParentCommand
+
+    @property
+    def command(self) -> "Command[Any]":
+        return self.signal.args[0]
+
+
+@dataclass
+class _GraphHandoffs:
+    """The handoffs in the last superstep of a graph.
+
+    Attributes:
+        exits: The tasks that have sent a command to the parent graph.
+        commands: By call id, the commands that tools have returned in a message with several calls.
+        call_ids: The ids of all calls in that message.
+    """
+
+    exits: list[_GraphExit] = field(default_factory=list[_GraphExit])
+    commands: "dict[str | None, Command[Any]]" = field(default_factory=dict[str | None, Any])
+    call_ids: set[str | None] = field(default_factory=set[str | None])
+
+
+class HandoffGuard:
+    """Follows the handoffs of one run."""
+
+    def __init__(self, transaction: Transaction, endings: Endings) -> None:
+        self._memo = transaction.memo
+        self._tools = transaction.graph_tools
+        self._endings = endings
+        self._by_graph = defaultdict[tuple[Position, str], _GraphHandoffs](_GraphHandoffs)
+        # The commands that have left their graphs. They also pass through the parent's task, which then ends normally.
+        self._delivered: set[ParentCommand] = set()
+
+    def review(self, scope: CallScope, task: Task, speaker: Speaker, place: Place, output: object) -> str:
+        """Return the error for one of several calls of a message, if it is a handoff that must not take place."""
+        call = place.call
+        is_in_tool_node = task.only_call or self._tools.in_tool_node(call.name)
+        is_harmless = not call.has_effect if call.tool else scope.counts_as_read(call.name)
+        error = self._conflict_of(place, output) if is_in_tool_node and is_harmless else ""
+        if error:
+            reason = f"the agent's call of {call.name} had to be repeated on its own, and the agent ended without that"
+            self._memo.unfinished.handoff_rejected(Stop(agent=speaker.agent, position=speaker.position, reason=reason))
+        elif _is_for_parent(output):
+            handoffs = self._by_graph[speaker.graph.parent, speaker.graph.name]
+            handoffs.commands[call.call_id] = output
+            handoffs.call_ids.update(sibling.call_id for sibling in place.siblings.calls)
+        return error
+
+    def _conflict_of(self, place: Place, output: object) -> str:
+        calls = place.siblings.calls
+        if _is_for_parent(output):
+            # Handoffs by ``Send``, as a supervisor's, are meant to be parallel. ``graph_left`` combines them.
+            can_be_combined = _only_sends(output) and not any(call.has_effect for call in calls)
+            return "" if can_be_combined else _CALL_ALONE
+
+        handoffs = [call for call in calls if self._tools.is_handoff(call.name)]
+        if place.call not in handoffs or not isinstance(output, ToolMessage):
+            return ""
+        if not all(map(self._returns_directly, calls)):
+            return _CALL_ALONE
+        # The agent ends after this message in any case, so its model could not repeat a handoff.
+        return "" if place.call is handoffs[0] else _ONLY_ONE
+
+    def _returns_directly(self, call: Sibling) -> bool:
+        tool = self._tools.in_tool_node(call.name)
+        return tool is not None and tool.return_direct
+
+    def graph_returned(self, graph: GraphRun) -> None:
+        """Count an agent as stopped early if it has ended without repeating a rejected handoff."""
+        rejected = self._memo.unfinished.take_rejected_handoffs(graph.parent, graph.name)
+        if rejected and not self._ends_with_handoff(graph):
+            stop = rejected[-1]
+            self._endings.stop(Speaker(stop.agent, stop.position, graph), stop.reason)
+
+    def _ends_with_handoff(self, graph: GraphRun) -> bool:
+        results: Iterator[Any] = takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))
+        return any(result.status == "success" and self._tools.is_handoff(result.name) for result in results)
+
+    def task_left_graph(self, speaker: Speaker, signal: ParentCommand) -> None:
+        """Note a task's command to the parent graph. LangGraph lets the other tasks of its superstep finish."""
+        if signal not in self._delivered and speaker.position[-1].graph != CALLED:
+            self._by_graph[speaker.graph.parent, speaker.graph.name].exits.append(_GraphExit(speaker, signal))
+
+    def graph_left(self, graph: GraphRun, signal: ParentCommand) -> None:
+        """Account for a graph that a command has ended. Of several commands, LangGraph delivers an arbitrary one."""
+        self._delivered.add(signal)
+        self._memo.unfinished.take_rejected_handoffs(graph.parent, graph.name)
+        handoffs = self._by_graph.pop((graph.parent, graph.name), _GraphHandoffs())
+        exits = sorted(handoffs.exits, key=lambda each: each.speaker.position)
+        if not exits:
+            return
+
+        if all(_only_sends(each.command) for each in exits):
+            # ``ToolNode`` combines these too, but only if one task makes all calls of the message.
+            sends = [send for each in exits for send in _targets(each.command)]
+            signal.args = (replace(signal.args[0], goto=sends),)
+            senders = exits
+        else:
+            senders = [each for each in exits if each.signal is signal]
+
+        delivered = signal.args[0]
+        has_dropped_task = any(each.command.goto != delivered.goto for each in exits if each not in senders)
+        has_dropped_call = any(_nodes(command) - _nodes(delivered) for command in handoffs.commands.values())
+        if has_dropped_task or has_dropped_call:
+            self._endings.stop(exits[0].speaker, "the agent made several handoffs at once, of which only one happened")
+        self._note_dropped_results(graph, handoffs, senders)
+
+    def _note_dropped_results(self, graph: GraphRun, handoffs: _GraphHandoffs, senders: list[_GraphExit]) -> None:
+        """Tell the memo which of a graph's results don't reach its parent with the commands of the ``senders``."""
+        passed_on = {call_id for each in senders for call_id in _answered_calls(each.command)}
+        # A node that gets a result and then builds a command passes on what it wants to. A tool's command can't.
+        has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
+        depth = len(graph.parent)
+        for entry in self._memo.calls_within(graph.parent, graph.name):
+            if not entry.done or entry.superseded or passed_on.intersection(entry.call_ids):
+                continue
+            is_from_last_superstep = entry.position[depth].step == graph.step
+            is_senders_call = any(is_below(entry.position, each.speaker.position) for each in senders)
+            is_models_call = bool(entry.call_ids) and len(entry.position) == depth + 1
+            if is_from_last_superstep and (has_dropped_siblings or not is_senders_call):
+                self._memo.result_dropped(entry, was_read=False)
+            elif is_models_call:
+                self._memo.result_dropped(entry, was_read=True)
+
+
+def is_handoff_back(message: ToolMessage) -> bool:
+    """Whether ``langgraph-supervisor`` has made up a message, to show that an agent has returned. No tool has run."""
+    return "__is_handoff_back" in message.response_metadata
+
+
+def _is_for_parent(output: object) -> "TypeGuard[Command[Any]]":
+    return isinstance(output, Command) and output.graph == Command.PARENT
+
+
+def _targets(command: "Command[Any]") -> list[Any]:
+    return [*command.goto] if isinstance(command.goto, list | tuple) else [command.goto]
+
+
+def _nodes(command: "Command[Any]") -> set[str]:
+    """The names of the nodes that a command goes to."""
+    return {target.node if isinstance(target, Send) else target for target in _targets(command)}
+
+
+def _only_sends(command: "Command[Any]") -> bool:
+    targets = _targets(command)
+    return bool(targets) and all(isinstance(target, Send) for target in targets) and not command.update
+
+
+def _answered_calls(value: object) -> Iterator[str]:
+    """The ids of the calls whose results are in a command, under whichever key its graph keeps its messages."""
+    match value:
+        case ToolMessage(tool_call_id=call_id) | {"tool_call_id": str(call_id)}:
+            yield call_id
+        case BaseMessage():
+            pass
+        case Command():
+            yield from _answered_calls([value.update, value.goto])
+        case Send():
+            yield from _answered_calls(value.arg)
+        case Mapping() | BaseModel():
+            yield from _answered_calls([*dict(value).values()])
+        case list() | tuple():
+            for item in value:
+                yield from _answered_calls(item)
+        case _ if is_dataclass(value):
+            yield from _answered_calls([getattr(value, each.name) for each in fields(value)])
+        case _:
+            pass
