@@ -81,6 +81,18 @@ class Option(StrEnum):
     """LangChain's middleware asks a person before the agent's calls of ``hold``."""
     PERSISTS = auto()
     """A model makes a refused call again."""
+    HANDOFF = auto()
+    """An agent is a team of two, who hand over with ``Command.PARENT`` after each turn."""
+    OWN_HANDOFF = auto()
+    """A team uses Countermand's ``handoff()`` instead."""
+    UNLISTED = auto()
+    """A team's handoff tool is not listed in ``reads``."""
+    MIXED = auto()
+    """A team's handoff is in the same message as the calls of its turn."""
+    INJECTED = auto()
+    """What varies in a call of ``hold`` is an injected argument, so that the calls of a ``Send`` look equal."""
+    ROUTER = auto()
+    """A node is followed by a conditional edge, which is a site for faults."""
 
 
 Tool = Literal["book", "hold", "pay", "mail", "notify"]
@@ -198,6 +210,7 @@ class User:
         answers: Whether the user answers all open questions at once by their ids, one at a time, or without an id.
         at_pause: What happens at the first pause: the run is resumed without an answer, or with an input that LangGraph
             rejects; its state is updated; or a release renames a node.
+        second_reviewer: What another person answers to the same interrupts, while the user's answer is acted on.
         cancels_by: With ``Task.cancel()``, or with a cancel scope as Starlette does.
         has_key: Each request has an idempotency key, and is delivered twice.
         keeps_open: The saga stays open for a second message, which commits it.
@@ -211,6 +224,7 @@ class User:
     durability: Literal["async", "sync", "exit"] | None = "async"
     answers: Literal["all", "one", "bare"] = "all"
     at_pause: Literal["nothing", "no answer", "rejected input", "update", "release"] = "nothing"
+    second_reviewer: Literal["nothing", "the same", "the opposite"] = "nothing"
     cancels_by: Literal["asyncio", "anyio"] = "asyncio"
     has_key: bool = False
     keeps_open: bool = False

@@ -4,7 +4,7 @@ Each seed uses only some of the features, so that small programs combine those i
 Groce and others (2012).
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import count
 from random import Random
@@ -72,16 +72,65 @@ def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_ref
     faults = tuple(_fault(draw, program, user) for _ in range(draw.choice((0, 1, 1, 2, 2, 3, 3))))
     # A feature that is drawn last leaves the rest of each seed as it is.
     if draw.random() < 0.15:
-        program = _with_lookups(program)
+        program = _with_options(program, lambda part: part.kind is Kind.NODE, Option.LOOKUP)
     if draw.random() < 0.3:
         user = replace(user, approvals="text")
     user = replace(user, rollback=rollback, keeps_open=user.keeps_open and rollback != "on_request")
-    return Case(program, user, faults)
+    case = Case(program, user, faults)
+    for chance, extend in ((0.4, _with_handoffs), (0.4, _with_injected), (0.2, _with_router), (0.25, _with_reviewer)):
+        if draw.random() < chance:
+            case = extend(case, draw)
+    return case
 
 
-def _with_lookups(part: Part) -> Part:
-    options = part.options | {Option.LOOKUP} if part.kind is Kind.NODE else part.options
-    return replace(part, options=options, body=tuple(map(_with_lookups, part.body)))
+def _with_options(part: Part, applies: Callable[[Part], bool], *options: Option) -> Part:
+    body = tuple(_with_options(inner, applies, *options) for inner in part.body)
+    return replace(part, body=body, options=part.options.union(options) if applies(part) else part.options)
+
+
+def _with_handoffs(case: Case, draw: Random) -> Case:
+    options = [Option.HANDOFF]
+    # A served turn is not continued by another worker if an undeclared tool would run again.
+    options += draw.choice(([], [Option.OWN_HANDOFF], [] if case.user.is_served else [Option.UNLISTED]))
+    if draw.random() < 0.75:
+        options.append(Option.MIXED)
+    return replace(case, program=_with_options(case.program, lambda part: part.kind is Kind.AGENT, *options))
+
+
+def _with_injected(case: Case, draw: Random) -> Case:
+    """Make the calls of a ``Send``'s branches look equal, and let one branch call while another awaits its retry."""
+    places = [
+        (part, above[-1], above[-2])
+        for part, above in case.program.walk()
+        if part.kind is Kind.CALL and part.tool == "hold" and [each.kind for each in above[-2:-1]] == [Kind.SEND]
+    ]
+    if not places:
+        return case
+    call, node, send = draw.choice(places)
+    program = _with_options(case.program, lambda part: part.id == call.id, Option.VARIES, Option.INJECTED)
+    program = _with_options(program, lambda part: part.id == node.id, Option.RETRY)
+    race = (
+        Fault(Trouble.STALL, f"before {call.id}", visit=2),
+        Fault(Trouble.ERROR, f"after {call.id}"),
+        Fault(Trouble.STALL, f"before {call.id}", visit=send.times + 1),
+    )
+    return replace(case, program=program, faults=(*case.faults, *race))
+
+
+def _with_router(case: Case, draw: Random) -> Case:
+    nodes = [part for part, _ in case.program.walk() if part.kind is Kind.NODE and _is_plain_stage(part)]
+    # An update as a node would run its router outside of any run.
+    if not nodes or case.user.at_pause == "update":
+        return case
+    node = draw.choice(nodes)
+    program = _with_options(case.program, lambda part: part.id == node.id, Option.ROUTER)
+    return replace(case, program=program, faults=(*case.faults, Fault(Trouble.ERROR, f"router {node.id}")))
+
+
+def _with_reviewer(case: Case, _draw: Random) -> Case:
+    # The same answer again would continue a run that has failed, and the judge follows only the user's own requests.
+    may_fail = case.faults or case.user.at_pause != "nothing" or case.program.has(Option.TIMEOUT)
+    return replace(case, user=replace(case.user, second_reviewer="the opposite" if may_fail else "the same"))
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

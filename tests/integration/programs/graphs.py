@@ -14,15 +14,17 @@ from itertools import takewhile
 from typing import Annotated, Any, Protocol, TypedDict, TypeVar
 
 from langchain.agents import create_agent, middleware
+from langchain.tools import ToolRuntime
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import NodeTimeoutError
 from langgraph.func import entrypoint, task
-from langgraph.graph import START, StateGraph, add_messages
+from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPolicy, interrupt
 from typing_extensions import override
 
+from countermand.agents import SharedState, handoff, next_agent
 from countermand.agents.graphs.builtin_tools import commit_transaction
 from countermand.testing import OfflineModel
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
@@ -32,6 +34,9 @@ from tests.integration.programs.world import NODE_TIMEOUT, Transient, World, new
 T = TypeVar("T")
 
 FIRST_MESSAGE = "m"
+
+OPPOSITE = "no"
+"""The answer of a second reviewer who disagrees. A question that gets it books something that no program intends."""
 
 TRANSIENT = (Transient, NodeTimeoutError)
 _ATTEMPTS = 5
@@ -119,6 +124,57 @@ class _Model(OfflineModel):
         return {"name": part.tool, "args": {"account": self.account, "item": item_of(part, said)}, "id": call_id}
 
 
+class _TeamModel(_Model):
+    """Asks for the calls whose results its messages don't show, and hands over after each turn."""
+
+    transfer: str
+
+    @override
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        since_start = takewhile(lambda each: each.type == "tool" or getattr(each, "tool_calls", ()), reversed(messages))
+        history: list[Any] = [*since_start]
+        results = [message for message in history if isinstance(message, ToolMessage)]
+        transfer = {"name": self.transfer, "args": {}, "id": f"0:{uuid.uuid4().hex}"}
+        no_turn = str(len(self.program.body))
+
+        last_results = takewhile(lambda message: isinstance(message, ToolMessage), history)
+        was_handed_over = any(_part_id(result) == 0 and result.status == "success" for result in last_results)
+        if history and not was_handed_over:
+            return AIMessage(no_turn, tool_calls=[transfer])
+
+        for number, turn in enumerate(self.program.body):
+            calls = [self._call(part, _said(messages)) for part in turn.body if self._is_missing(part, results)]
+            if not calls:
+                continue
+            is_first_try = not any(message.type == "ai" and message.text == str(number) for message in history)
+            if Option.MIXED in self.program.options and is_first_try:
+                calls.append(transfer)
+            return AIMessage(str(number), tool_calls=calls)
+        return AIMessage(no_turn)
+
+    def _is_missing(self, part: Part, results: list[ToolMessage]) -> bool:
+        statuses = [result.status for result in results if _part_id(result) == part.id]
+        tries = 3 if Option.PERSISTS in self.program.options else 1
+        return "success" not in statuses and len(statuses) < tries
+
+
+def _part_id(result: ToolMessage) -> int:
+    """The id of the part that a result belongs to; 0 for a handoff."""
+    return int(result.tool_call_id.partition(":")[0])
+
+
+def _transfer_to(colleague: str, team: Part) -> BaseTool:
+    if Option.OWN_HANDOFF in team.options:
+        return handoff(colleague, [])
+    name = "unlisted_transfer" if Option.UNLISTED in team.options else "transfer"
+
+    def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
+        done = ToolMessage("Transferred.", name=name, tool_call_id=runtime.tool_call_id)
+        return Command(graph=Command.PARENT, goto=colleague, update={"messages": [*runtime.state["messages"], done]})
+
+    return StructuredTool.from_function(transfer, name=name, description="Hand over.")
+
+
 class Builder:
     """Builds the graph of a case for one process.
 
@@ -159,7 +215,11 @@ class Builder:
         last = ""
         for part in body:
             if part.kind is Kind.CALL:
-                last = await self._between_sites(part.id, partial(self._call, part.tool, item_of(part, tag, last)))
+                item = item_of(part, tag, last)
+                # The message, which is the tag's first character, stays visible: an edited message makes a new call.
+                visible = len(part.item) + 1 if Option.INJECTED in part.options else len(item)
+                call = partial(self._call, part.tool, item[:visible], item[visible:])
+                last = await self._between_sites(part.id, call)
                 receipts.append(last)
             else:
                 receipts += await self._between_sites(part.id, partial(self._try, part, tag))
@@ -174,9 +234,12 @@ class Builder:
         await self._process.reach(f"after {part_id}")
         return result
 
-    async def _call(self, tool: Tool, item: str) -> str:
+    async def _call(self, tool: Tool, item: str, suffix: str = "") -> str:
+        args = {"account": self._world.account, "item": item}
+        if suffix:
+            args["suffix"] = suffix
         with self._world.calling():
-            receipt = await self._invoke(self._tools[tool], {"account": self._world.account, "item": item})
+            receipt = await self._invoke(self._tools[tool], args)
         return QUEUED if tool == "notify" else receipt
 
     async def _try(self, part: Part, tag: str) -> list[str]:
@@ -189,7 +252,10 @@ class Builder:
         match part.kind:
             case Kind.ASK:
                 question = f"question {part.id}"
-                if (answer := interrupt(question)) != question:
+                answer = interrupt(question)
+                if answer == OPPOSITE:
+                    return [await self._call("book", "opposite")]
+                if answer != question:
                     raise WrongAnswer(f"{question} has got the answer {answer!r}")
                 return []
             case Kind.REPEAT:
@@ -324,12 +390,22 @@ class Builder:
             handler = self._node(stage, loops, goto=end, does_other_work=Option.OTHER_HANDLER in stage.options)
         code = self._node(stage, loops, goto=end if Option.GOTO in stage.options else "")
         builder.add_node(name, code, error_handler=handler, input_schema=State, **self._policies(stage))
+        if Option.ROUTER in stage.options:
+            builder.add_node(end, _nothing).add_conditional_edges(name, self._router(stage, end), [end])
+            return end
         if handler is None and Option.GOTO not in stage.options:
             return name
         builder.add_node(end, _nothing)
         if Option.GOTO not in stage.options:
             builder.add_edge(name, end)
         return end
+
+    def _router(self, node: Part, target: str) -> Any:
+        async def route(_state: State) -> str:
+            await self._process.reach(f"router {node.id}")
+            return target
+
+        return self._function(route)
 
     def _node(self, node: Part, loops: tuple[Part, ...], *, goto: str, does_other_work: bool = False) -> Any:
         async def code(state: State) -> object:
@@ -360,6 +436,20 @@ class Builder:
     # Agents.
 
     def _agent(self, agent: Part, **options: Any) -> Any:
+        account = self._world.account
+        if Option.HANDOFF not in agent.options:
+            return self._member(agent, _Model(program=agent, account=account), [], **options)
+
+        team: Any = StateGraph(SharedState).add_edge(START, "front")
+        for name, colleague in (("front", "back"), ("back", "front")):
+            transfer = _transfer_to(colleague, agent)
+            model = _TeamModel(program=agent, account=account, transfer=transfer.name)
+            team.add_node(name, self._member(agent, model, [transfer]))
+            if Option.OWN_HANDOFF in agent.options:
+                team.add_conditional_edges(name, next_agent, [colleague, END])
+        return team.compile(**options)
+
+    def _member(self, agent: Part, model: _Model, handoffs: list[BaseTool], **options: Any) -> Any:
         async def around_tool(request: Any, handler: Any) -> object:
             call = request.tool_call
 
@@ -386,8 +476,7 @@ class Builder:
         parts = [part for turn in agent.body for part in turn.body]
         tools = {part.tool: self._tools[part.tool] for part in parts if part.kind is Kind.CALL}
         delegates = [self._delegate(part) for part in parts if part.kind is Kind.DELEGATE]
-        model = _Model(program=agent, account=self._world.account)
-        return create_agent(model, [*tools.values(), *delegates], middleware=layers, **options)
+        return create_agent(model, [*tools.values(), *delegates, *handoffs], middleware=layers, **options)
 
     def _hook(self, code: Callable[[Any, Any], Coroutine[object, object, object]]) -> Any:
         def sync(request: Any, handler: Any) -> object:

@@ -85,6 +85,8 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
     try:
         with closing(user):
             verdict = Verdict(_Trial(case, world, user, sagas).run())
+        if world.wrong_reviews:
+            verdict = Verdict(Outcome.FALSE_REPORT, world.wrong_reviews[0])
     except _Wrong as wrong:
         verdict = Verdict(wrong.outcome, str(wrong))
     if verdict.outcome in {Outcome.HANG, Outcome.INTERNAL_EXCEPTION} and _fails_by_itself(case):

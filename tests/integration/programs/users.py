@@ -10,6 +10,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError
 from typing_extensions import override
 
-from countermand import Countermand, IncompatibleRelease, SagaReport
+from countermand import AnswerConflict, Countermand, IncompatibleRelease, SagaReport
 from countermand.agents.calls.approvals import is_approval, is_in_words
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
@@ -36,7 +37,7 @@ from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval
 from tests.integration.programs.case import Case, Fault, Kind, Option, Trouble
-from tests.integration.programs.graphs import Builder, receipts_in
+from tests.integration.programs.graphs import OPPOSITE, Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
 _HANGS_AFTER = 40.0
@@ -95,6 +96,12 @@ def _answer_to(question: Any) -> object:
     if isinstance(question, str):
         return "Yes." if question.startswith("May I call") else question
     return {"decisions": [{"type": "approve"}] * len(question["action_requests"])}
+
+
+def _opposite_of(question: Any) -> object:
+    if isinstance(question, str):
+        return OPPOSITE
+    return {"decisions": [{"type": "reject"}] * len(question["action_requests"])}
 
 
 class _Process(ABC):
@@ -164,6 +171,7 @@ class _OwnProcess(_Process):
 
     Attributes:
         surviving_writes: None until it has crashed.
+        at_next_site: Functions to call when its graph next reaches a site.
     """
 
     def __init__(self, case: Case, world: World, saver: InMemorySaver | None) -> None:
@@ -171,6 +179,7 @@ class _OwnProcess(_Process):
         self.saver = saver
         self.surviving_writes: list[tuple[Any, ...]] | None = None
         self.graph: Any = None
+        self.at_next_site: list[Callable[[], None]] = []
         self._user = case.user
         self._durable = 0
         self._buried = threading.Event()
@@ -205,6 +214,12 @@ class _OwnProcess(_Process):
                 # Another task's question has hidden the error.
                 self._run(None, config)
         return self._outcome
+
+    @override
+    async def reach(self, site: str) -> None:
+        with suppress(IndexError):
+            self.at_next_site.pop()()
+        await super().reach(site)
 
     @override
     async def stop_if_dead(self) -> None:
@@ -313,7 +328,7 @@ class InProcessUser:
             self._world.trace.append(
                 f"invoke({given!r}{', from an older checkpoint' * ('checkpoint_id' in config['configurable'])})"
             )
-            result, error = self._process.invoke(given, config, self._attend_inbox)
+            result, error = self._invoke_with_second_reviewer(given, config)
             if isinstance(error, IncompatibleRelease):
                 self._take_release_back()
                 result, error = self._process.invoke(given, config, self._attend_inbox)
@@ -333,6 +348,41 @@ class InProcessUser:
             else:
                 return self._ending(result, error, has_thread=self._process.saver is not None)
         return Ending(Hang("the run asks forever"))
+
+    def _invoke_with_second_reviewer(self, given: Any, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
+        """Run the graph. If the input is an answer, a second reviewer may send theirs once the run is under way."""
+        process = self._process
+        user = self._case.user
+        if user.second_reviewer == "nothing" or self._sagas is None or not isinstance(given, Command):
+            return process.invoke(given, config, self._attend_inbox)
+
+        disagrees = user.second_reviewer == "the opposite"
+        answered = self._last_questions[: 1 if user.answers == "one" else None]
+        answer_to = _opposite_of if disagrees else _answer_to
+        second: Any = Command(resume={question.id: answer_to(question.value) for question in answered})
+        sent: list[Future[Any]] = []
+
+        def review() -> object:
+            if user.is_async:
+                return asyncio.run(process.graph.ainvoke(second, config, durability=user.durability))
+            return process.graph.invoke(second, config, durability=user.durability)
+
+        def start_review() -> None:
+            self._world.trace.append(f"    a second reviewer: invoke({second!r})")
+            sent.append(pool.submit(review))
+            # The same answer waits for the first run, so that run must not wait for it.
+            wait(sent, timeout=_HANGS_AFTER / 10 if disagrees else 0)
+
+        with ThreadPoolExecutor(1) as pool:
+            process.at_next_site = [start_review]
+            result, error = process.invoke(given, config, self._attend_inbox)
+            process.at_next_site = []
+        for review_ending in sent:
+            problem = review_ending.exception()
+            is_right = isinstance(problem, AnswerConflict) if disagrees else type(problem) is type(error)
+            if not is_right:
+                self._world.wrong_reviews.append(f"{user.second_reviewer} answer has ended with {problem!r}")
+        return result, error
 
     def close(self) -> None:
         """End the runs of the processes that have crashed."""
@@ -444,7 +494,7 @@ def _wrapped(sagas: Countermand, graph: Any, case: Case) -> Any:
     user = case.user
     return sagas.wrap(
         graph,
-        reads=["delegate*"],
+        reads=["delegate*", "transfer"],
         keep_open=keep_open,
         on_fork=user.on_fork,
         rollback=user.rollback,

@@ -8,9 +8,9 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
-from langchain_core.tools import BaseTool, StructuredTool
+from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langgraph.types import interrupt
 
 from countermand import Guarantees, StepContext, ToolRefused, Undone, compensable, irreversible
@@ -50,6 +50,7 @@ class World:
         refused: The effects that the provider has refused.
         gave_up_work: Whether an error handler has begun other work than its node's.
         looked_up: The ids of the nodes whose lookup has failed.
+        wrong_reviews: How the requests of a second reviewer have ended, where they should have ended otherwise.
         sagas: The ids of the sagas that have called the provider.
         cancel: Cancels the request that is under way.
         busy: How many calls are under way.
@@ -66,6 +67,7 @@ class World:
         self.refused = Counter[str]()
         self.gave_up_work = False
         self.looked_up: set[int] = set()
+        self.wrong_reviews: list[str] = []
         self.sagas: list[str] = []
         self.cancel: Callable[[], object] = lambda: None
         self.busy = 0
@@ -174,12 +176,12 @@ def _declared() -> dict[Tool, BaseTool]:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
 
-    def _hold(account: str, item: str, step: StepContext) -> str:
+    def _hold(account: str, item: str, step: StepContext, suffix: Annotated[str, InjectedToolArg] = "") -> str:
         """A tool that is async in an async program, where a cancellation could cut it off."""
-        return _call("hold", account, item, step)
+        return _call("hold", account, item + suffix, step)
 
-    async def _ahold(account: str, item: str, step: StepContext) -> str:
-        return await _acall("hold", account, item, step)
+    async def _ahold(account: str, item: str, step: StepContext, suffix: Annotated[str, InjectedToolArg] = "") -> str:
+        return await _acall("hold", account, item + suffix, step)
 
     hold = compensable(undo=_release)(StructuredTool.from_function(_hold, _ahold, "hold"))
 
@@ -202,13 +204,13 @@ def _declared() -> dict[Tool, BaseTool]:
 
 
 def _undeclared(name: Tool) -> BaseTool:
-    def call(account: str, item: str) -> str:
+    def call(account: str, item: str, suffix: str = "") -> str:
         if name == "pay":
             interrupt({"action_requests": [item]})
-        return _call(name, account, item)
+        return _call(name, account, item + suffix)
 
-    async def acall(account: str, item: str) -> str:
-        return await _acall(name, account, item)
+    async def acall(account: str, item: str, suffix: str = "") -> str:
+        return await _acall(name, account, item + suffix)
 
     return StructuredTool.from_function(call, acall if name == "hold" else None, name, "A tool without Countermand.")
 
