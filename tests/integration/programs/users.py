@@ -205,6 +205,12 @@ class _OwnProcess(_Process):
             self._thread.join(4 * _LOOK_EVERY)
         return self._outcome
 
+    @property
+    def marks(self) -> list[tuple[Any, ...]]:
+        """The writes of the thread's marks. A crash lets running calls finish, and no call precedes its mark."""
+        assert isinstance(self.saver, _LoggingSaver)
+        return [write for write in self.saver.log if write[1]["configurable"]["checkpoint_ns"] == "countermand_marks"]
+
     def bury(self, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
         """End a run that has crashed, and return its outcome."""
         self._buried.set()
@@ -335,7 +341,7 @@ class InProcessUser:
             config = self._thread
             if (writes := self._process.surviving_writes) is not None:
                 dead = self._process
-                self._start_process(self._new_saver(writes))
+                self._start_process(self._new_saver([*writes, *dead.marks]))
                 if not self.can_continue:
                     # The thread has nothing of the request.
                     return self._ending(*dead.bury(self._thread), has_thread=False)
