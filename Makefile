@@ -130,8 +130,9 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
 	$(BIN)/python -m tests.protocol --full --write docs/concepts/protocol.md
 
-freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.5, or RELEASE=next
-	$(BIN)/python -m tests.integration.compatibility.record $(or $(RELEASE),$(error name it, as in: make freeze RELEASE=next))
+freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.5
+	$(BIN)/python -m tests.integration.compatibility.record \
+		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.5))
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (needs an idle machine)
 	$(BIN)/python benchmarks/report.py

@@ -34,7 +34,7 @@ jobs:
       - run: .ci/run
 
   newest-python:
-    name: make test on the newest Python, with the frozen histories of the oldest
+    name: make test on the newest Python
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:

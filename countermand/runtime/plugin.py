@@ -45,6 +45,7 @@ from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.records.store import AuditWriter, Records
 from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion, hold_late_result
+from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
@@ -96,6 +97,7 @@ class CountermandPlugin(SimplePlugin):
     Attributes:
         conversations: The checkpointer with its cache.
         graphs: Runs the graph of the tools' pack, and those that ``Countermand.serve`` adds.
+        is_drained: Whether the namespace is known to have no unfinished saga of 0.4. If not, each worker checks.
 
     Example::
 
@@ -121,6 +123,7 @@ class CountermandPlugin(SimplePlugin):
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
+        self.is_drained = False
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
         self.graphs = GraphHost(served, self.conversations, feed, prices or {})
         contexts = ContextActivities(self.conversations)
@@ -249,6 +252,8 @@ class CountermandPlugin(SimplePlugin):
         # ``SimplePlugin`` has ``run_context`` for this, but a replayer enters that too, and must not connect the tools.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
+                if not self.is_drained:
+                    await check_drained(worker.client)
                 await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.

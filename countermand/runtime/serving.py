@@ -27,6 +27,7 @@ from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.restore import check_not_restored
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
@@ -55,6 +56,9 @@ async def serving(
     """
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
+        # Before the databases are opened: that migrates their tables, after which 0.4 would refuse to start.
+        await check_drained(await connect(endpoints, settings=settings, patience=patience, runtime=runtime))
+
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
         cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
@@ -92,6 +96,7 @@ async def serving(
             checkpointer=checkpoints,
             cipher=cipher,
         )
+        plugin.is_drained = True
         plugin.graphs.model_rate = model_rate
         plugin.graphs.records_runs = settings.record_runs
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]

@@ -21,7 +21,11 @@ InputT = TypeVar("InputT")
 SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
 SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
 SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
-SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER)
+SAGA_FORMAT = SearchAttributeKey.for_keyword("SagaFormat")
+SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_FORMAT)
+
+_HISTORY_FORMAT = "1"
+"""The value of ``SagaFormat``. Countermand 0.4 set none, which is how ``check_drained`` finds its workflows."""
 
 _BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
 _FIRST_PAUSE = 0.02
@@ -140,10 +144,11 @@ def quoted(value: str) -> str:
 
 def owner_query(owner: Principal) -> str:
     """The visibility query for a user's workflows; without a user, for all of the tenant."""
-    return " AND ".join(f"{pair.key.name} = {quoted(pair.value)}" for pair in _pairs(owner))
+    pairs = [(SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
+    return " AND ".join(f"{key.name} = {quoted(value)}" for key, value in pairs if value)
 
 
 def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:
     """The search attributes for an owner and a state. One that has no value, as for an unknown user, is left out."""
-    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
+    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user), (SAGA_FORMAT, _HISTORY_FORMAT)]
     return [SearchAttributePair(key, value) for key, value in pairs if value]

@@ -64,7 +64,7 @@ PUBLIC = {
         OfflineModel simulator_url
     """,
 }
-"""Removing a name breaks users' code: deprecate it first, as docs/compatibility.md describes."""
+"""Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 DOCUMENTATION = [
     ROOT / "README.md",

@@ -28,7 +28,7 @@ from countermand.runtime.embedded.programs import find_temporal, find_valkey, re
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
-from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes
 from countermand.saga.storage.envelope import Cipher
 from countermand.settings import TEST_FOLDER, WORLD_TOKEN, Queues, Settings
 from countermand.telemetry.runtimes import silent_runtime
@@ -332,6 +332,8 @@ async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) 
         data_converter=data_converter(cipher),
         runtime=silent_runtime(),
     )
+    # The server's own option adds no attribute to a namespace that an earlier release has created.
+    await register_search_attributes(client)
     config = NamespaceConfig()
     config.workflow_execution_retention_ttl.FromTimedelta(RETENTION_AT_LEAST)
     await client.workflow_service.update_namespace(UpdateNamespaceRequest(namespace=endpoints.namespace, config=config))

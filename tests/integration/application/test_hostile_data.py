@@ -41,7 +41,7 @@ from countermand.testing.histories.files import load_histories
 from countermand.testing.replay.bundle import load_bundle
 from countermand.tools import ExternalResult
 from countermand.tools.langchain.results import AnyResults
-from tests.integration.compatibility.frozen import HISTORIES
+from tests.support.histories import HISTORIES
 from tests.support.own_graphs import GO, THREAD
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 

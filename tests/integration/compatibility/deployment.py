@@ -29,9 +29,10 @@ from countermand import Countermand, Settings
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.testing.servers import servers_group, until
-from tests.integration.compatibility.travel import AGENCY, CENTURY, agent_of, application
+from tests.integration.compatibility.travel import AGENCY, CENTURY, Cancellation, agent_of, application
 from tests.support.own_graphs import NO_REDIS
 
 NAMESPACE = "frozen"
@@ -79,6 +80,17 @@ async def deployed(folder: Path, temporal_host: str, *, record_runs: bool = Fals
         yield Deployment(sagas, agent_of(sagas, checkpointer))
 
 
+def undo_of(item: str) -> Cancellation:
+    """The undo that the provider must get for an item that the release has booked."""
+    (key,) = AGENCY.keys_of(item)
+    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=f"{key}:undo")
+
+
+def saga_of(item: str) -> str:
+    (key,) = AGENCY.keys_of(item)
+    return key.rsplit(":", 2)[0]
+
+
 def write_keys(folder: Path) -> None:
     """Give a state folder the keys of all frozen releases. Anyone can derive them, so they protect nothing."""
     payload_key = hashlib.sha256(b"payload key, only for Countermand's compatibility tests").digest()
@@ -104,7 +116,6 @@ async def temporal_on(file: Path) -> AsyncGenerator[Temporal]:
     command = [str(find_temporal().path), "server", "start-dev", "--headless", "--ip=127.0.0.1", f"--port={port}"]
     # The server stores the name of its file, which therefore has no folder.
     command += [f"--namespace={NAMESPACE}", f"--db-filename={file.name}", "--sqlite-pragma=synchronous=off"]
-    command += [f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES]
     command += ["--log-level=never", "--output=none", *LOW_LATENCY, *_SCANNERS_OFF]
     server = await asyncio.create_subprocess_exec(*command, cwd=file.parent, process_group=servers_group())
 
@@ -115,7 +126,7 @@ async def temporal_on(file: Path) -> AsyncGenerator[Temporal]:
         assert server.returncode is None, f"Temporal does not start on {file}"
         try:
             client = await connect()
-            # The server adds the search attributes last.
+            await register_search_attributes(client)
             await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
         except (RuntimeError, RPCError):
             return False

@@ -15,8 +15,10 @@ from pathlib import Path
 FOLDER = Path(__file__).parent / "releases"
 RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
 
-HISTORIES = FOLDER / "0.4" / "histories"
-"""For other tests that need a real history. These never change, so a test may name their events."""
+UNPUBLISHED = FOLDER / "0.4"
+"""Only its data is promised, so it has only ``state/``."""
+
+PUBLISHED = [release for release in RELEASES if release != UNPUBLISHED]
 
 MANIFEST = "SHA256SUMS"
 

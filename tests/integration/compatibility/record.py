@@ -30,7 +30,7 @@ from tests.integration.compatibility.deployment import (
     write_keys,
 )
 from tests.integration.compatibility.endings import ENDINGS, QUEUE, recorder_on_new_servers
-from tests.integration.compatibility.frozen import FOLDER, MANIFEST, checksum, manifest_of
+from tests.integration.compatibility.frozen import MANIFEST, checksum, manifest_of
 from tests.integration.compatibility.interface import interface
 from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
 from tests.integration.compatibility.travel import AGENCY, CENTURY, thread
@@ -157,4 +157,4 @@ def record(release: Path) -> None:
 if __name__ == "__main__":
     # Temporal logs a warning with a traceback for each fault that the sagas meet on purpose.
     logging.disable(logging.WARNING)
-    record(FOLDER / sys.argv[1])
+    record(Path(sys.argv[1]))

@@ -2,7 +2,8 @@
 """The application whose sagas are frozen. It represents a user's code, which an upgrade of Countermand does not change.
 
 So it imports only public names, and its tools keep their names, parameters and results. Add tools if a release needs
-more, but if a test passes only after a change to these, the compatibility promise is broken.
+more, but if a test passes only after a change to these, the compatibility promise is broken. Until the first published
+release, it follows the changes of Countermand's own names and options.
 """
 
 from dataclasses import dataclass, field

@@ -11,9 +11,9 @@ import pytest
 
 from countermand import Countermand
 from countermand.cli import main
-from tests.integration.compatibility.frozen import HISTORIES
 from tests.integration.testing.replay.agency import Agency, two_agents
 from tests.integration.testing.replay.recording import recorded
+from tests.support.histories import HISTORIES
 
 RUNS: dict[str, Any] = {"inputs": [{"state": {"messages": ["A trip"]}}]}
 STEP = {"tool": "book", "args": {"item": "flight"}, "outcome": "done", "undo": "none"}

@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.compatibility.frozen import HISTORIES
 from tests.support.breaking_changes import BREAKS
 from tests.support.changed_tree import copy_with, run_in
 
 
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("name", BREAKS)
-def test_a_change_that_would_break_running_sagas_is_reported(name: str, tmp_path: Path) -> None:
+def test_a_change_that_would_break_running_sagas_is_reported(name: str, current_release: Path, tmp_path: Path) -> None:
     changed = BREAKS[name]
+    history = current_release / "histories" / f"{changed.history}.json"
     copy_with([changed.change], tmp_path)
 
-    result = run_in(tmp_path, "countermand", "history", "replay", "--json", str(HISTORIES / f"{changed.history}.json"))
+    result = run_in(tmp_path, "countermand", "history", "replay", "--json", str(history))
 
     assert result.returncode == 1, result.stdout + result.stderr
     (divergences,) = json.loads(result.stdout).values()

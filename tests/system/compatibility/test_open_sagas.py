@@ -1,6 +1,7 @@
 """An upgrade: the current code takes over the real Temporal server of each release, with the sagas that were open."""
 
 from collections.abc import AsyncGenerator
+from pathlib import Path
 
 import pytest
 from langgraph.types import Command
@@ -14,35 +15,21 @@ from tests.integration.compatibility.deployment import (
     deployed,
     restore_state,
     restore_temporal,
+    saga_of,
     temporal_on,
+    undo_of,
 )
-from tests.integration.compatibility.frozen import RELEASES
-from tests.integration.compatibility.travel import AGENCY, Cancellation, thread
-
-pytestmark = pytest.mark.slow
+from tests.integration.compatibility.travel import AGENCY, thread
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.name)
-async def travel(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> AsyncGenerator[Deployment]:
+@pytest.fixture(scope="module")
+async def travel(release: Path, tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Deployment]:
     """The tests share it, and each has sagas of its own."""
     folder = tmp_path_factory.mktemp("state")
-    restore_state(request.param, folder)
-    await restore_temporal(request.param, folder / TEMPORAL_FILE)
+    restore_state(release, folder)
+    await restore_temporal(release, folder / TEMPORAL_FILE)
     async with temporal_on(folder / TEMPORAL_FILE) as temporal, deployed(folder, temporal.host) as travel:
         yield travel
-
-
-def undo_of(item: str) -> Cancellation:
-    """The undo that the provider must get for an item that the release has booked."""
-    (key,) = AGENCY.keys_of(item)
-    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=f"{key}:undo")
-
-
-def saga_of(item: str) -> str:
-    (key,) = AGENCY.keys_of(item)
-    return key.rsplit(":", 2)[0]
 
 
 async def test_an_interrupted_run_is_resumed_and_commits_with_the_keys_of_its_saga(travel: Deployment) -> None:

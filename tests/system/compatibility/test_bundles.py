@@ -5,14 +5,10 @@ from pathlib import Path
 import pytest
 
 from countermand.testing import replay_bundle
-from tests.integration.compatibility.frozen import RELEASES
 from tests.integration.compatibility.travel import AGENCY, agent_of, application
-
-pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(("bundle", "undone"), [("committed", ["hotel", "flight"]), ("rolled-back", ["bus"])])
-@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_a_bundle_makes_its_calls_and_its_undos(release: Path, bundle: str, undone: list[str]) -> None:
     AGENCY.reset({})
     path = release / "bundles" / f"{bundle}.json"
