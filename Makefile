@@ -71,11 +71,11 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
 TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
 
-test: $(DEV) ## the unit tests, generated programs, and one test of each behaviour on real servers (4 minutes)
+test: $(DEV) ## the unit tests, generated programs, and the smoke tests on real servers (2 to 3 minutes)
 	$(BIN)/python $(TEST) -m smoke tests/integration tests/unit
 
-test-integration: $(DEV) ## the other integration tests
-	$(BIN)/python $(TEST) -m "not smoke" tests/integration
+test-integration: $(DEV) ## the gate's other integration tests
+	$(BIN)/python $(TEST) -m "not smoke and not nightly" tests/integration
 
 # Not pytest-cov: it starts after our fixtures have imported most modules.
 coverage: $(DEV) ## the branch coverage of saga, agents, tools and cache in the unit and integration tests
@@ -90,11 +90,14 @@ system-programs: $(DEV) ## install the system tier's programs from conda-forge, 
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
 
 # Four processes keep two cores busy, because these tests wait for leases and timeouts a third of their time.
-test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, killed processes, sandboxes, wheels, mutations
-	$(BIN)/python -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
+SYSTEM_TEST = -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 600
 
-test-all: system-programs test test-integration test-system ## the tests of all tiers, also the slow ones that the gate leaves out
-	$(BIN)/python -m pytest -n 4 --dist loadgroup --timeout 600 -m full_only tests/integration tests/system
+test-system: system-programs ## the gate's system tests: one for each kind of kill, server and browser flow
+	$(BIN)/python $(SYSTEM_TEST) -m gate tests/system
+
+test-all: system-programs ## every test of the three tiers, as in the nightly run (about an hour)
+	$(BIN)/python $(TEST) tests/integration tests/unit
+	$(BIN)/python $(SYSTEM_TEST) tests/system
 
 test-compose: $(DEV) ## compose.yaml with a user's graph, through releases, outages and a restore (needs Docker)
 	$(BIN)/python -m pytest -v --exitfirst --durations 0 --durations-min 1 --timeout 1200 tests/compose/scenarios.py

@@ -64,22 +64,13 @@ def pytest_sessionstart() -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Choose the tests of ``make test``. The first test of an integration file shows the behaviour that it is about."""
-    tier = item.path.relative_to(Path(__file__).parent).parts[0]
-    if tier == "unit" or (tier == "integration" and _is_first_of_file(item) and not item.get_closest_marker("slow")):
+    """``make test`` runs all unit tests."""
+    if item.path.is_relative_to(Path(__file__).with_name("unit")):
         item.add_marker(pytest.mark.smoke)
 
 
-def _is_first_of_file(item: pytest.Item) -> bool:
-    if not isinstance(item, pytest.Function):
-        return False
-    first = next(name for name in vars(item.module) if name.startswith("test_"))
-    case = item.callspec.indices.values() if hasattr(item, "callspec") else ()
-    return item.originalname == first and not any(case)
-
-
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out ``full_only`` tests and thin out ``sampled`` matrices, except in a full run or of single tests."""
+    """Thin out ``sampled`` matrices, except in a full run or of single tests."""
     if (
         config.getoption("--full")
         or config.getoption("--lf", default=False)
@@ -89,8 +80,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     case_numbers: dict[str, Iterator[int]] = defaultdict(count)
 
     def is_left_out(item: pytest.Item) -> bool:
-        if item.get_closest_marker("full_only"):
-            return "full_only" not in config.option.markexpr
         if sampled := item.get_closest_marker("sampled"):
             return next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] != 0
         return False

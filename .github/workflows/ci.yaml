@@ -15,13 +15,13 @@ concurrency:
 
 jobs:
   gate:
-    name: make chat, make test and the system tier
+    name: make chat, the static checks and the gate's tests
     runs-on: ubuntu-latest
     # The system tier installs Debian's packages, and its sandboxes create namespaces.
     container:
       image: python:3.11-bookworm
       options: --init --privileged
-    timeout-minutes: 75
+    timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
         with:

@@ -36,6 +36,10 @@ jobs:
     needs: build
     uses: ./.github/workflows/ci.yaml
 
+  test-all:
+    needs: build
+    uses: ./.github/workflows/nightly.yaml
+
   install:
     name: the built files on Python ${{ matrix.python }}
     needs: build
@@ -79,7 +83,7 @@ jobs:
 
   pypi:
     name: publish the package
-    needs: [gate, install, site]
+    needs: [gate, test-all, install, site]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi

@@ -25,7 +25,6 @@ def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[st
     assert not absent & set(loaded)
 
 
-@pytest.mark.full_only(like="test_an_import_does_not_load_unneeded_packages")
 def test_a_worker_with_its_own_tools_does_not_import_the_demo() -> None:
     program = (
         "import sys, countermand.cli.main, countermand.cli.commands.worker as worker;"

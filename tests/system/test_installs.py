@@ -46,7 +46,6 @@ def test_the_base_install_is_small(wheel: Path) -> None:
     assert len(added) <= 32, sorted(added)
 
 
-@pytest.mark.full_only(like="test_the_base_install_is_small")
 @pytest.mark.parametrize("package", ["chainlit", "streamlit", "langfuse", "celery[redis]"])
 def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> None:
     name = package.partition("[")[0]
@@ -54,7 +53,6 @@ def test_it_resolves_with_the_newest_release_of(wheel: Path, package: str) -> No
     assert resolve(package, f"{wheel}[embedded]")[name] == resolve(package)[name]
 
 
-@pytest.mark.full_only(like="test_a_run_commits")
 @pytest.mark.parametrize(
     ("package", "module"),
     [
@@ -72,7 +70,6 @@ def test_the_quickstart_runs_alongside(environment: Environment, wheel: Path, pa
     assert imported.returncode == 0, imported.stderr
 
 
-@pytest.mark.full_only(like="test_an_mcp_tool_is_rolled_back")
 def test_an_error_through_langchain_mcp_adapters_is_unknown_by_default(environment: Environment, wheel: Path) -> None:
     environment.install("langchain-mcp-adapters>=0.3.2", f"{wheel}[embedded]")
 
@@ -130,7 +127,6 @@ CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals")
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 
-@pytest.mark.full_only(like="test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks")
 def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: Environment, full: bool) -> None:
     tools = [f"{name}=={version(name)}" for name in TEST_TOOLS]
     environment.install("--resolution", "lowest-direct", *DIRECT, *tools)

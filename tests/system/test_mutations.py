@@ -20,7 +20,6 @@ def run_tests(tree: Path, *tests: str) -> subprocess.CompletedProcess[str]:
     return run_in(tree, "pytest", *options, *tests)
 
 
-@pytest.mark.full_only(like="test_a_removed_guarantee_fails_its_test")
 def test_the_same_tests_pass_without_a_mutation(tmp_path: Path, full: bool) -> None:
     copy_with([IMPATIENT], tmp_path)
 

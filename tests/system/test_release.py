@@ -39,6 +39,7 @@ def for_pypi(markdown: str, checkout: Path) -> str:
     return readme.read_text("utf-8")
 
 
+@pytest.mark.gate
 def test_actionlint_accepts_the_workflows() -> None:
     command = [ACTIONLINT.require(), *WORKFLOWS.iterdir()]
 

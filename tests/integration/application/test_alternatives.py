@@ -10,6 +10,7 @@ from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, Desk
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("items", ["flight car hotel", "car flight hotel", "flight hotel car"])
 def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: Desk, items: str) -> None:
     with pytest.raises(SagaRolledBack, match="no cars left"):

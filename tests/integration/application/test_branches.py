@@ -75,6 +75,7 @@ def chat_of(sagas: Countermand, *middleware: Any, model: Any = None, **options: 
     return Chat(sagas.wrap(graph, **options))
 
 
+@pytest.mark.real_temporal
 def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Countermand) -> None:
     chat = chat_of(sagas)
     chat.say("keep:Rome")
@@ -84,6 +85,7 @@ def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Counter
     assert [city in chat.notices for city in held] == [True, True, False]
 
 
+@pytest.mark.smoke
 def test_with_undo_the_old_branch_is_revoked_newest_first(sagas: Countermand) -> None:
     chat = chat_of(sagas, on_fork="undo")
     for text in ("keep:Bonn", "keep:Rome keep:Pisa", "keep:Bari"):

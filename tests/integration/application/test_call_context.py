@@ -74,6 +74,7 @@ def _book(sagas: Countermand, tenant: str, *script: str) -> None:
         agent.invoke(GO, {"configurable": {"tenant": tenant}})
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("call", ["seat_by_variable:1A", "seat_by_config:1A", "seat_by_variable:lost"])
 def test_each_undo_and_probe_sees_the_context_of_its_call(sagas: Countermand, call: str) -> None:
     with pytest.raises(SagaRolledBack), sagas.transaction():

@@ -93,6 +93,7 @@ def wait_for_payment(shop: Shop) -> None:
     assert "__interrupt__" in shop.first_release(asking_for(shop.old), *answers).invoke(GO, THREAD)
 
 
+@pytest.mark.real_temporal
 def test_a_call_under_the_former_name_counts_as_refused(shop: Shop) -> None:
     wait_for_payment(shop)
 

@@ -30,6 +30,7 @@ def as_child(kind: str, code: Any) -> Any:
     return lambda: chain(code).invoke(GO)
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("kind", ["task", "subgraph"])
 def test_a_retry_runs_its_children_again_so_that_it_can_reject_their_results(
     sagas: Countermand, desk: Desk, kind: str

@@ -43,7 +43,6 @@ def _nothing_lent() -> None:
     LENT.clear()
 
 
-@pytest.mark.slow
 async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
     model = ScriptedModel.calling("lend_title", {"title": "Dune"})
     team = Team(agents=(Agent(name="clerk", instructions="Lend.", tools=("lend_title",), model=model),))
@@ -131,7 +130,6 @@ def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Counte
     assert "Rolled back: lent twice" in chat.say("Do I have it?").text
 
 
-@pytest.mark.smoke
 async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
     sagas: Countermand, temporal_local: Client
 ) -> None:

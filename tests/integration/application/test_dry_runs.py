@@ -22,6 +22,7 @@ class Seat(BaseModel):
     seat_id: str
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(
     sagas: Countermand, desk: Desk, asynchronous: bool

@@ -24,6 +24,7 @@ def held(temporal_local: Client, tmp_path: Path, desk: Desk) -> Iterator[Counter
         yield sagas
 
 
+@pytest.mark.real_temporal
 async def test_a_saga_can_be_revoked_as_soon_as_its_commit_is_answered(held: Countermand, desk: Desk) -> None:
     report, folder = (await held.wrap(desk.agent("book:a")).ainvoke(GO)).report, held.settings.state_folder
     assert (report.state, entries_of(folder, report.id)) == (SagaState.COMMITTED, [])

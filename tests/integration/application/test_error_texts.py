@@ -71,6 +71,7 @@ def in_an_undo(_state: MessagesState) -> dict[str, Any]:
     raise RuntimeError
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("node", [in_the_graph, in_a_tool, in_an_undo])
 async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -> None:
     chat = sagas.chat(sagas.serve(chain(node), name=node.__name__), principal=Principal(user="eve"))

@@ -61,6 +61,7 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("factory", ["async_entered", "with_config", "awaited", "entered"])
 def test_a_factorys_graph_runs_on_its_loop_and_gets_a_store(app: Path, factory: str) -> None:
     with ExitStack() as resources:

@@ -33,7 +33,6 @@ class BreakOnce(ToolInterceptor):
         return result
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["chat", "plan", "block"])
 async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_commits(
     sagas: Countermand, caplog: pytest.LogCaptureFixture, way: str
@@ -73,7 +72,7 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
         assert ((await run("cab")).state, rented) == ("committed", ["van", "cab"])
 
 
-@pytest.mark.smoke
+@pytest.mark.real_temporal
 async def test_an_undo_whose_own_process_pool_is_broken_is_retried_and_stops_no_worker(
     sagas: Countermand, caplog: pytest.LogCaptureFixture
 ) -> None:

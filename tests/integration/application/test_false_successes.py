@@ -31,6 +31,7 @@ def _run(sagas: Countermand, graph: Any, *answers: object) -> None:
             sagas.wrap(graph).invoke(given, THREAD)
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("shape", ["before", "within", "loop", "helper"])
 def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Desk, shape: str) -> None:
     def before(what: str) -> None:

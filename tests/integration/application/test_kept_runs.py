@@ -27,6 +27,7 @@ from countermand.operations import Choice, Decision, decide
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says, simulated_settings
 
 
+@pytest.mark.real_temporal
 def test_a_failed_run_keeps_its_calls_tells_its_thread_and_can_be_revoked(sagas: Countermand) -> None:
     desk = Desk()
     agent = sagas.wrap(desk.agent("book:seat", "book:room", "!", checkpointer=InMemorySaver()), rollback="on_request")

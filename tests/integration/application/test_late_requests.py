@@ -21,6 +21,7 @@ def behind_gateway(sent: list[str]) -> Any:
     return open_ticket
 
 
+@pytest.mark.real_temporal
 def test_neither_the_caller_nor_an_exit_waits_for_the_watch(
     sagas: Countermand, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -46,6 +46,7 @@ def new_tenant() -> Principal:
     return Principal(user="ada", tenant=uuid.uuid4().hex)
 
 
+@pytest.mark.real_temporal
 def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
     charged: list[int] = []
 

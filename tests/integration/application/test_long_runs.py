@@ -53,6 +53,7 @@ class Bank:
         self.answer = None
 
 
+@pytest.mark.real_temporal
 async def test_a_pending_call_interrupts_until_it_is_done(sagas: Countermand, desk: Desk) -> None:
     bank = Bank()
     agent = sagas.wrap(desk.agent("book:room", "pay:a mail:b", tools=bank.tools, checkpointer=InMemorySaver()))

@@ -83,6 +83,7 @@ async def decide(sagas: Countermand, *, granted: bool, after: str = "") -> Appro
     return asked[0]
 
 
+@pytest.mark.real_temporal
 @pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not name a subgraph's agent")
 async def test_the_log_has_each_decision_verdict_call_and_undo_in_order(sagas: Countermand, desk: Desk) -> None:
     agent: Any = create_agent(Metered(script=["book:flight", "book:car"]), [desk.book], name="travel agent")

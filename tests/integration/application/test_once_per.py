@@ -133,6 +133,7 @@ def _failing(sagas: Countermand, table: str) -> Generator[None]:
         _sql(sagas, "DROP TRIGGER outage")
 
 
+@pytest.mark.smoke
 def test_a_second_call_gets_the_first_result(sagas: Countermand, desk: Desk, ada: Principal) -> None:
     bob = ada.model_copy(update={"user": "bob"})
     booking, first = _commit(sagas, ada, desk.book, "seat")

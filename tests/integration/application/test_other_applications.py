@@ -24,6 +24,7 @@ def paused_by(owner: Countermand, desk: Desk) -> Any:
     return graph
 
 
+@pytest.mark.real_temporal
 def test_a_run_is_resumed_only_under_the_name_that_has_started_it(sagas: Countermand, desk: Desk) -> None:
     owner = Countermand(name="old-name", settings=sagas.settings)
     graph = paused_by(owner, desk)

@@ -59,7 +59,6 @@ async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[o
     return await asyncio.gather(*(run(f"seat {number:03}") for number in range(count)), return_exceptions=True)
 
 
-@pytest.mark.slow
 async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
     desk = Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
     principal = Principal(tenant=f"burst-{time.time_ns()}")
@@ -71,6 +70,7 @@ async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Coun
     assert all("limit of 25 purchases" in str(ending) for ending in endings if ending)
 
 
+@pytest.mark.nightly
 async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves(sagas: Countermand) -> None:
     """Together they hold the lock for longer than their ``lock_timeout``."""
     desk = Desk()
@@ -84,6 +84,7 @@ async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves
     assert max(abs(desk.made.index(what) - place) for place, what in enumerate(desk.booked)) < 10
 
 
+@pytest.mark.nightly
 async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: Countermand) -> None:
     """The sagas have a lock already, so all of them wait in the lock's table. The last one waits for 7 seconds."""
     own = Desk(locks="basket:{what}")
@@ -194,7 +195,7 @@ async def test_chats_and_plans_are_turned_away_with_nothing_done(tmp_path: Path,
     assert len(desk.made) == endings.count("committed") == 40 - len(turned_away)
 
 
-@pytest.mark.smoke
+@pytest.mark.real_temporal
 async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_of_the_application(
     sagas: Countermand,
 ) -> None:

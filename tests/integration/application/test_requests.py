@@ -69,6 +69,7 @@ async def forget_history(sagas: Countermand, saga_id: str) -> None:
     await until(is_gone)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("saver", [None, InMemorySaver()])
 async def test_a_repeat_gets_the_first_result_and_has_no_effect(sagas: Countermand, desk: Desk, saver: Any) -> None:
     agent, config = sagas.wrap(desk.agent("book:a", checkpointer=saver)), keyed(thread_id="1")

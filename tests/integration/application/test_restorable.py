@@ -60,6 +60,7 @@ def lose_the_answer() -> None:
     raise TimeoutError
 
 
+@pytest.mark.real_temporal
 def test_an_undo_restores_only_the_fields_of_its_call(sagas: Countermand, tracker: Tracker) -> None:
     edit = tracker.editing()
 
@@ -159,6 +160,7 @@ def in_conflict(sagas: Countermand, tracker: Tracker) -> SagaReport:
     )
 
 
+@pytest.mark.smoke
 def test_a_field_that_a_person_has_changed_is_left_alone(sagas: Countermand, tracker: Tracker) -> None:
     report = in_conflict(sagas, tracker)
 

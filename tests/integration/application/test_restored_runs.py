@@ -28,7 +28,6 @@ from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.namespaces import new_namespace
 
 
-@pytest.mark.slow
 async def test_neither_continues_a_held_saga(temporal_local: Client, tmp_path: Path, desk: Desk) -> None:
     isolated = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_search_attributes(isolated)

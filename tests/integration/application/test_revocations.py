@@ -88,6 +88,7 @@ def outcomes(found: Revocation) -> dict[str, str]:
     return {saga.id: saga.outcome for saga in found.sagas}
 
 
+@pytest.mark.smoke
 def test_a_saga_with_a_conflict_is_left_whole_and_the_others_are_undone(team: Team) -> None:
     spoiled = team.commit(lambda: team.edit(1, title="bad"), lambda: team.desk.book("seat"))
     older = team.retitle(2, "bad")
@@ -376,7 +377,7 @@ def test_a_selection_without_a_filter_is_refused() -> None:
         Selection(user="", tool="refund")
 
 
-@pytest.mark.full_only(like="test_a_saga_with_a_conflict_is_left_whole_and_the_others_are_undone")
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(10))
 async def test_a_preview_of_random_edits_comes_true(team: Team, seed: int) -> None:
     """Over several pages. A person's last word on a field always stays."""

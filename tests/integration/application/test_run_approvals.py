@@ -41,6 +41,7 @@ def _asked(result: Any) -> Any:
     return question.value["action_requests"][0]["args"]["what"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("answer", "booked"),
     [

@@ -34,6 +34,7 @@ from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("script", "booked"),
     [
@@ -49,6 +50,7 @@ def test_a_run_commits_what_it_intended(sagas: Countermand, script: list[str], b
     assert desk.booked == booked
 
 
+@pytest.mark.smoke
 async def test_a_refusal_that_stands_rolls_back_and_the_thread_says_so(sagas: Countermand, desk: Desk) -> None:
     agent = sagas.wrap(desk.agent("book:seat", "book:car book:room", checkpointer=InMemorySaver()))
 

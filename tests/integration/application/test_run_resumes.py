@@ -87,6 +87,7 @@ def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: s
     assert (desk.made, desk.booked) == (["seat", "room"], [])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("second", "booked"), [("seat", ["seat"]), ("another", [])])
 @pytest.mark.parametrize("nested", [False, True])
 def test_a_retried_node_never_leaves_two(

@@ -21,6 +21,7 @@ def _question(state: Any) -> str:
     return state["__interrupt__"][0].value["action_requests"][0]["description"]
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("injected", ["book:yacht", "browse:evil.example", "delegate:yacht"])
 def test_only_a_value_from_a_third_party_asks(sagas: Countermand, injected: str) -> None:
     desk = Desk(trust=Trust(sensitive=("what",)))

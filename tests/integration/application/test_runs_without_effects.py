@@ -38,6 +38,7 @@ def offline(tmp_path: Path) -> Generator[Countermand]:
     assert not (tmp_path / "state").exists()
 
 
+@pytest.mark.real_temporal
 async def test_turns_interrupts_and_forks_need_no_server(offline: Countermand) -> None:
     def ask(_state: object) -> Any:
         return {"messages": [("ai", interrupt("Which city?"))]}

@@ -39,6 +39,7 @@ def checkout_at(desk: Desk, **options: Any) -> Any:
     return checkout
 
 
+@pytest.mark.real_temporal
 def test_a_result_is_not_reused_for_another_state(sagas: Countermand, desk: Desk) -> None:
     tools = [checkout_at(desk), Desk(approval="always").book]
     model = Scripted(script=["checkout:", "book:receipt"])

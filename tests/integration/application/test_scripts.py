@@ -40,6 +40,7 @@ def programmer(tools: list[Any], *scripts: str) -> Any:
     return create_agent(Programmer(script=scripts), [plan_script_tool(*tools)], checkpointer=InMemorySaver())
 
 
+@pytest.mark.real_temporal
 def test_one_approval_covers_the_plan_that_it_showed(sagas: Countermand) -> None:
     desk, quotes = Desk(approval="always"), iter("abc")
 

@@ -53,7 +53,6 @@ async def edit(chat: Chat, turn: int, text: str, newest: int | None = None, key:
     return await chat.result(await editing.send(Say(text=text), actor="user", idempotency_key=key))
 
 
-@pytest.mark.slow
 async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remains(own: Countermand, desk: Desk) -> None:
     def act(state: Trip) -> dict[str, object]:
         wish = state["messages"][-1].text
@@ -92,7 +91,7 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
     assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
 
 
-@pytest.mark.smoke
+@pytest.mark.real_temporal
 async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, desk: Desk) -> None:
     clerk = Agent(name="clerk", instructions="Book.", tools=("book",), model=Obedient(script=()))
     team = Team(agents=(clerk,), keep_open=timedelta(hours=1))

@@ -74,6 +74,7 @@ async def decide(sagas: Countermand, chat: Conversation, *, granted: bool, reaso
     await decide_approval(client, shown.id, granted=granted, by="grace", reason=reason)
 
 
+@pytest.mark.smoke
 def test_a_conversation_keeps_its_messages_and_the_state_of_committed_turns(sagas: Countermand, desk: Desk) -> None:
     served = serve(sagas, literal(desk))
     chat = sagas.chat(served)
@@ -95,6 +96,7 @@ def test_a_graph_that_ends_on_a_call_answers_with_the_models_text(sagas: Counter
     assert sagas.chat(serve(sagas, chain(finish))).say("go").text == "All set."
 
 
+@pytest.mark.smoke
 async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> None:
     served, key = serve(sagas, literal(desk)), uuid.uuid4().hex
 

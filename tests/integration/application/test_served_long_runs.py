@@ -35,6 +35,7 @@ def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedel
     return sagas.serve(sagas.wrap(agent, keep_open=keep_open), name="travel")
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize(
     ("last", "user", "commits"),
     [("commit_transaction:", "ada", True), ("book:car", "ada", False), ("commit_transaction:", "eve", False)],

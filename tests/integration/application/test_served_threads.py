@@ -76,7 +76,6 @@ async def give_up(client: Client, saga_id: str) -> None:
     await client.get_async_activity_handle(workflow_id=saga_id, run_id=None, activity_id=run).fail(TimeoutError())
 
 
-@pytest.mark.slow
 @pytest.mark.real_temporal
 async def test_private_state_follows_the_conversation_to_any_worker_with_or_without_redis(
     sagas: Countermand, desk: Desk, valkey: RedisServer
@@ -147,7 +146,7 @@ def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_
     assert [message.text for message in messages if message.type == "human"] == ["one", "two"]
 
 
-@pytest.mark.smoke
+@pytest.mark.real_temporal
 def test_messages_without_a_reducer_are_kept_too(sagas: Countermand) -> None:
     class Plain(TypedDict):
         messages: list[AnyMessage]

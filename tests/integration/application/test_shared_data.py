@@ -14,6 +14,7 @@ from tests.support.sql.calls import OtherProgram
 __all__ = ["other", "url"]
 
 
+@pytest.mark.real_temporal
 async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, other: OtherProgram) -> None:
     other.run(SCHEMA)
     other.run("INSERT INTO accounts VALUES (1, 100)")

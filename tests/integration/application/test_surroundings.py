@@ -23,6 +23,7 @@ from countermand.saga import NoTransaction
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("called", [False, True])
 def test_a_graph_of_agents_is_one_saga(sagas: Countermand, desk: Desk, called: bool) -> None:
     agent = sagas.wrap(desk.agent("book:seat"))

@@ -37,6 +37,7 @@ def agency(sagas: Countermand, desk: Desk) -> Any:
         yield agency
 
 
+@pytest.mark.real_temporal
 def test_its_graph_is_invoked_like_any_other(team: Team, agency: Countermand, desk: Desk) -> None:
     graph = team.build(agency, Scripted(script=["book:flight", "transfer_to_back:", "book:hotel", "book:taxi"]))
 
@@ -48,6 +49,7 @@ def test_its_graph_is_invoked_like_any_other(team: Team, agency: Countermand, de
     assert (state["messages"][-1].text, desk.booked) == ("Done.", ["flight", "hotel", "taxi"])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("script", "made", "cause"),
     [

@@ -22,6 +22,7 @@ def say(agent: Any, text: str) -> str:
     return result["__interrupt__"][0].value if "__interrupt__" in result else result["messages"][-1].text
 
 
+@pytest.mark.real_temporal
 def test_only_a_plain_yes_approves(sagas: Countermand) -> None:
     desk = Desk(approval="always")
     agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), approvals="text")

@@ -38,6 +38,7 @@ def rolled_back(sagas: Countermand, agent: Any) -> SagaRolledBack:
     return raised.value
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("status", [500, NO_ANSWER])
 def test_a_wrapped_error_does_not_hide_an_effect(
     sagas: Countermand, desk: Desk, provider: Provider, status: int

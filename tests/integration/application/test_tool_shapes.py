@@ -118,6 +118,7 @@ async def _conversation(tools: list[Any], sagas: Countermand | None = None, *, a
     return [list(state), *(message.model_dump(exclude={"id"}) for message in state["messages"])]
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("asynchronous", [False, True])
 async def test_every_shape_works_as_before_and_is_undone(sagas: Countermand, asynchronous: bool) -> None:
     undone: list[object] = []

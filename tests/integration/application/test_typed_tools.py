@@ -85,6 +85,7 @@ async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable
     return seen[0]
 
 
+@pytest.mark.real_temporal
 async def test_a_sql_tool_is_rolled_back(sagas: Countermand, graph: Graph, other: OtherProgram) -> None:
     other.run(SCHEMA)
     other.run("INSERT INTO accounts VALUES (1, 100)")

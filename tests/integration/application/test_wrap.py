@@ -20,6 +20,7 @@ from countermand.saga.model.toolset import bound
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
+@pytest.mark.real_temporal
 def test_it_is_a_graph_of_the_same_class_whose_copies_are_sagas_too(sagas: Countermand, desk: Desk) -> None:
     plain = desk.agent("book:seat")
     agent = sagas.wrap(plain)

@@ -58,6 +58,7 @@ async def test_the_near_cache_evicts_the_least_recently_used_context(connection:
     assert await small.get(new.ref) == new
 
 
+@pytest.mark.smoke
 async def test_alternating_workers_see_each_others_turns(cache: ContextCache, other_worker: ContextCache) -> None:
     workers = [cache, other_worker]
     for version in range(1, 11):

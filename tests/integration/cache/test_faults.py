@@ -3,6 +3,7 @@
 import asyncio
 import time
 
+import pytest
 from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection, ConnectionOptions
@@ -87,6 +88,7 @@ async def test_the_near_cache_serves_while_redis_hangs(valkey: RedisServer) -> N
         assert cache.counters() == CacheCounters(puts=1, hits_near=1)
 
 
+@pytest.mark.smoke
 async def test_a_killed_redis_is_a_miss_and_a_restarted_one_is_used(valkey: RedisServer) -> None:
     async with Connection(valkey.url, PATIENT) as connection:
         cache, feed = ContextCache(connection, near_bytes=0), Feed(connection)

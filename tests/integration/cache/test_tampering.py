@@ -117,6 +117,7 @@ def refund(tenant: str) -> ClosedSaga:
     return ClosedSaga(id=tenant, state=SagaState.COMMITTED, steps=(step,), started=now, decided=now)
 
 
+@pytest.mark.nightly
 async def test_every_column_of_the_log_and_the_records(temporal_local: Client, tmp_path: Path) -> None:
     client = Client(temporal_local.service_client, data_converter=data_converter(CIPHER))
     create_development_key(tmp_path)

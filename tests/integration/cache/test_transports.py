@@ -77,7 +77,7 @@ async def test_over_http_a_request_from_another_origin_is_rejected(url: str) -> 
     assert answer.status_code in {403, 421}
 
 
-@pytest.mark.full_only(like="test_another_agent_reads_a_conversation_and_stores_a_fact")
+@pytest.mark.nightly
 def test_over_stdio_only_protocol_messages_are_written_when_redis_dies(valkey: RedisServer) -> None:
     command = [sys.executable, *MODULE, valkey.url]
     server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)

@@ -38,6 +38,7 @@ def verified(folder: Path) -> Verification:
         return verify(log, read_keyring(folder / KEYRING_FILE), heads)
 
 
+@pytest.mark.smoke
 def test_the_audit_log_verifies(folder: Path) -> None:
     verification = verified(folder)
 

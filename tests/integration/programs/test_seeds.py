@@ -15,7 +15,7 @@ from tests.integration.programs.shrink import shrink
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore:coroutine .* was never awaited")
 
 PARTS = 6
-QUICK_PARTS = 4
+QUICK_PARTS = 2
 """``make test`` runs these, and ``make programs`` runs all in parallel."""
 
 _MISNUMBERED = "resumed, retried and resumed again"

@@ -12,7 +12,6 @@ from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
 
-@pytest.mark.slow
 async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
     temporal_local: Client, world: WorldUnderTest, caplog: pytest.LogCaptureFixture
 ) -> None:

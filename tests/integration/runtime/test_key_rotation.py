@@ -34,7 +34,6 @@ def with_keys(settings: Settings, *keys: str) -> Countermand:
     return Countermand(name="rotating", settings=settings)
 
 
-@pytest.mark.slow
 async def test_locks_and_conversations_go_on_without_the_old_key(settings: Settings) -> None:
     desk = Desk(locks="desk", execution=Execution(lock_timeout=timedelta(seconds=10)))
 

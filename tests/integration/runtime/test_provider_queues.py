@@ -5,7 +5,6 @@ import dataclasses
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-import pytest
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHandle
 
@@ -81,7 +80,6 @@ async def call_of(client: Client, workflow_id: str, activity: str) -> Call:
     )
 
 
-@pytest.mark.slow
 async def test_all_workers_share_a_providers_rate_and_an_undo_does_not_wait_for_other_calls(
     temporal_local: Client, world: WorldUnderTest
 ) -> None:

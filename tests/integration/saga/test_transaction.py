@@ -20,6 +20,7 @@ from tests.support.sagas.hand_written import (
 from tests.support.sagas.runner import SagaRunner
 
 
+@pytest.mark.smoke
 async def test_a_bug_is_reported_and_rolls_the_saga_back(runner: SagaRunner) -> None:
     finished = await runner.run_workflow(Raises)
 

@@ -25,6 +25,7 @@ def test_every_simulated_saga_ends_whole(part: int, full: bool, pytestconfig: py
         simulate(seed)
 
 
+@pytest.mark.nightly
 def test_no_irreversible_step_is_called_after_a_cancel() -> None:
     """Also if the cancel arrives together with the end of the parallel step that it waits for."""
     plan = Plan(steps=((PlannedStep(tool=REVERSIBLE[1].name), PlannedStep(tool=NOTIFY.name)),))
@@ -32,6 +33,7 @@ def test_no_irreversible_step_is_called_after_a_cancel() -> None:
         run(plan, Faults(Random(0)), cancelled_after=milliseconds / 1000)  # noqa: S311 - not a secret
 
 
+@pytest.mark.nightly
 def test_no_request_that_lands_after_its_error_remains(full: bool) -> None:
     """With every kind of provider; among all faults, the sample rarely has enough late requests in a row."""
     for tool in (tool for tool in REVERSIBLE if tool.undo):
@@ -61,6 +63,7 @@ def test_nothing_is_undone_while_an_irreversible_call_can_land(fault: RequestFau
     assert all(bool(report.steps[0].undo_no) == (state is SagaState.COMPENSATED) for report in reports)
 
 
+@pytest.mark.nightly
 def test_no_effect_remains_after_an_undo_that_only_returned() -> None:
     """The saga is cancelled right after its call, which its probe may not find yet."""
     for tool in (tool for tool in REVERSIBLE if tool.undo and tool.probe):
@@ -87,6 +90,7 @@ def test_a_refused_retry_does_not_hide_an_earlier_attempt() -> None:
         run(plan, Faults(Random(seed), first=("late", "refused")), cancelled_after=None)  # noqa: S311 - not a secret
 
 
+@pytest.mark.nightly
 def test_a_lagging_probe_does_not_hide_an_attempt_that_has_just_ended() -> None:
     """The window for late calls begins when a paused attempt really ends, not when it is given up."""
     plan = Plan(steps=(PlannedStep(tool="sim_enrol"),))
@@ -94,6 +98,7 @@ def test_a_lagging_probe_does_not_hide_an_attempt_that_has_just_ended() -> None:
         run(plan, Faults(Random(seed), first=("paused",)), cancelled_after=None)  # noqa: S311 - not a secret
 
 
+@pytest.mark.nightly
 def test_a_step_in_doubt_does_not_wait_for_a_pending_undo() -> None:
     plan = Plan(steps=((PlannedStep(tool="sim_write"), PlannedStep(tool="sim_build")),))
     for seed in range(24):

@@ -254,7 +254,7 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
+@pytest.mark.nightly
 def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
     agency = Agency()
 
@@ -285,6 +285,7 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     assert (agency.asked, items) == (3, ["for 41", "for 44"])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_probe", [True, False])
 def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
     agency = Agency()
@@ -306,7 +307,7 @@ def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
     assert agency.rows == {}
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
+@pytest.mark.nightly
 def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
     agency = Agency()
 
@@ -321,7 +322,7 @@ def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
     assert (agency.rows, agency.seats) == ({}, 95)
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
+@pytest.mark.nightly
 @pytest.mark.parametrize("takes_a_seat", [False, True])
 def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_seat: bool) -> None:
     agency, writers = Agency(rows={1: "old address"}), list[tuple[str, str]]()
@@ -347,7 +348,7 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
     assert (agency.rows, agency.seats) == ({1: "old address"}, 99)
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
+@pytest.mark.nightly
 def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     agency = Agency()
 
@@ -362,8 +363,7 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     assert "several bookings match" in report.trials[-1].fix
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
-@pytest.mark.sampled(every=3)
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("flaw", "shown"),
     [
@@ -394,8 +394,7 @@ def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
     assert shown in str(report)
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
-@pytest.mark.sampled(every=2)
+@pytest.mark.nightly
 @pytest.mark.parametrize("repaired", [False, True])
 @pytest.mark.parametrize("shape", ["a row in a list", "a text"])
 def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
@@ -410,7 +409,7 @@ def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
     assert [bool(trial.fix) for trial in report.trials] == [False, not repaired]
 
 
-@pytest.mark.full_only(like="test_a_planted_fault_is_found")
+@pytest.mark.nightly
 def test_a_value_that_follows_from_all_bookings_belongs_to_no_customer() -> None:
     agency = Agency()
 
@@ -434,7 +433,7 @@ def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
         check(sagas, order, state=agency.state, faults=[Fault.KILL])
 
 
-@pytest.mark.full_only(like="test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message")
+@pytest.mark.nightly
 def test_a_conversation_that_does_not_commit_is_an_error() -> None:
     agency = Agency()
 
@@ -442,6 +441,7 @@ def test_a_conversation_that_does_not_commit_is_an_error() -> None:
         check(agent_of(agency, [booking(agency, refusals=[operator.truth])]), "A trip")
 
 
+@pytest.mark.nightly
 def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> None:
     agency, recorded = Agency(), list[dict[str, Any]]()
     for item in ("flight", "hotel"):
@@ -553,7 +553,7 @@ def test_an_obvious_inverse_that_is_wrong_is_found(name: str) -> None:
     assert check_tracker(tracker, *WRONG_INVERSES[name](tracker), Fault.NONE)
 
 
-@pytest.mark.full_only(like="test_its_repair_passes")
+@pytest.mark.nightly
 def test_a_restorable_tool_passes_every_fault() -> None:
     tracker = Tracker()
     edit = tracker.editing()

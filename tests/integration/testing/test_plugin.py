@@ -42,7 +42,6 @@ import app
 from countermand import PlannedStep
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("repeat", [1, 2])
 def test_sync(sagas, repeat):
     assert (sagas, app.order()) == (app.sagas, ["flight"])
@@ -121,6 +120,7 @@ def run_pytest(folder: Path, tests: str, *options: str, **variables: str) -> str
     return ran.stdout
 
 
+@pytest.mark.nightly
 def test_sync_and_async_tests_get_private_servers(tmp_path: Path, production: dict[str, str]) -> None:
     assert "6 passed" in run_pytest(tmp_path, TESTS, "-n1", COUNTERMAND_TOOLS="app:TOOLS", **production)
 
@@ -131,7 +131,6 @@ def test_an_unrelated_test_pays_nothing_and_needs_no_async_plugin(tmp_path: Path
     assert "1 passed" in run_pytest(tmp_path, UNRELATED, "-pno:asyncio", "-pno:langsmith_plugin")
 
 
-@pytest.mark.smoke
 async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
     production: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -115,7 +115,6 @@ def in_another_process(root: Path, code: str) -> int:
     return subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=False).returncode
 
 
-@pytest.mark.slow
 def test_parallel_calls_on_one_file_are_undone(sagas: Countermand, root: Path) -> None:
     before, write = hashes(root), writer(root)
 
@@ -152,6 +151,7 @@ def test_a_second_saga_waits_for_a_file_under_any_spelling(sagas: Countermand, r
     assert (root / "a").read_bytes() == b"\xff\r\nsecond"
 
 
+@pytest.mark.nightly
 async def test_the_calls_of_a_dead_process_are_undone(sagas: Countermand, root: Path) -> None:
     before, settings = hashes(root), sagas.settings
     code = f"""
@@ -210,6 +210,7 @@ def test_a_tool_can_reach_neither_the_copies_nor_the_whole_disk(root: Path) -> N
         undoable([Append(root_dir=None)])
 
 
+@pytest.mark.nightly
 def test_a_call_has_one_effect_and_another_process_undoes_it_for_good(root: Path) -> None:
     before, step = hashes(root), Step(root)
 
@@ -220,7 +221,6 @@ def test_a_call_has_one_effect_and_another_process_undoes_it_for_good(root: Path
     assert {path.name for path in (Settings().state_folder / "files").glob("*/*")} == {"record"}
 
 
-@pytest.mark.smoke
 def test_a_call_that_arrives_after_its_undo_is_refused(root: Path) -> None:
     before, step = hashes(root), Step(root)
 
@@ -230,6 +230,7 @@ def test_a_call_that_arrives_after_its_undo_is_refused(root: Path) -> None:
     assert hashes(root) == before
 
 
+@pytest.mark.nightly
 def test_after_a_crash_in_a_call_nothing_is_overwritten_or_reported_as_undone(root: Path) -> None:
     assert in_another_process(root, "step.call('a', '†')") == 9
     left, step = hashes(root), Step(root)
@@ -274,7 +275,7 @@ def test_a_new_folder_stays_if_it_has_the_files_of_others(root: Path) -> None:
     assert (step.undo(), hashes(root).keys()) == (True, {"a", "new", "new/mine"})
 
 
-@pytest.mark.full_only(like="test_the_calls_of_a_dead_process_are_undone")
+@pytest.mark.nightly
 @pytest.mark.parametrize(("spare_days", "kept"), [(29, True), (32, False)])
 def test_copies_expire_after_their_saga_and_then_the_undo_fails(root: Path, spare_days: int, *, kept: bool) -> None:
     before, step, settings = hashes(root), Step(root), Settings()

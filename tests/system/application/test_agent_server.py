@@ -143,6 +143,7 @@ async def trip(request: pytest.FixtureRequest, server: LangGraphClient, tmp_path
     return Trip(server, request.param, (await server.threads.create())["thread_id"], tmp_path)
 
 
+@pytest.mark.gate
 async def test_a_run_commits(trip: Trip) -> None:
     state = await trip.say("book:flight book:hotel")
 
@@ -252,8 +253,6 @@ async def test_a_redelivered_request_is_run_once_and_its_key_does_not_stick(trip
     assert trip.booked_and_cancelled == (["flight", "flight"], [])
 
 
-@pytest.mark.full_only(like="test_a_message_that_replaces_a_run_rolls_it_back")
-@pytest.mark.sampled(every=2)
 async def test_after_random_edits_the_provider_has_exactly_the_branchs_effects(trip: Trip, full: bool) -> None:
     chance = random.Random(trip.graph)  # noqa: S311 - a fixed sequence
     for no in range(60 if full else 8):

@@ -69,7 +69,6 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 
-@pytest.mark.full_only(like="test_repeating_a_killed_command_finishes_its_order_and_places_no_second_one")
 async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,7 +153,6 @@ async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_an
         await temporal_local.execute_workflow(Janitor.run, SagaOptions(), id=queue, task_queue=queue)
 
 
-@pytest.mark.full_only(like="test_the_workflows_of_a_build_without_workers_are_found_and_adopted")
 async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
     commands: Commands, temporal_local: Client, tmp_path: Path
 ) -> None:

@@ -100,6 +100,7 @@ async def _judge(client: Client, case: Case, folder: Path) -> str:
     return "undone"
 
 
+@pytest.mark.gate
 async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_path: Path, full: bool) -> None:
     settings, cases = settings_for(temporal_local, tmp_path), CASES if full else SAMPLE
 
@@ -124,7 +125,6 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
     assert endings.keys() == {"complete", "undone", "in doubt"}
 
 
-@pytest.mark.full_only(like="test_after_random_edits_the_provider_has_exactly_the_branchs_effects")
 async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effects(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:
@@ -160,7 +160,6 @@ async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effect
     assert seen["kills"]
 
 
-@pytest.mark.full_only(like="test_another_process_undoes_for_the_right_tenant")
 async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local: Client, tmp_path: Path) -> None:
     settings, case = settings_for(temporal_local, tmp_path), Case("bare", "hotel", "after", "sync", resumed=False)
     async with _module(settings, killed_app.__name__) as victims:

@@ -3,8 +3,6 @@
 import json
 from pathlib import Path
 
-import pytest
-
 from tests.support.commands import Commands
 
 APP = """
@@ -34,7 +32,6 @@ def agent(request: str) -> None:
 """
 
 
-@pytest.mark.full_only(like="test_with_the_pack_in_countermand_tools_each_command_works")
 async def test_revoke_and_reconcile_use_the_tools_of_the_project(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "langgraph.json").write_text(json.dumps({"graphs": {"travel": "./app.py:agent"}}))

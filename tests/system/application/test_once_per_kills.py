@@ -7,7 +7,6 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
@@ -47,7 +46,6 @@ async def _judge(client: Client, folder: Path, order: int) -> str:
     return "in doubt" if SagaState.NEEDS_ATTENTION in states else "none"
 
 
-@pytest.mark.full_only(like="test_the_report_is_true_after_every_kill")
 async def test_each_action_has_its_effect_once(temporal_local: Client, tmp_path: Path, full: bool) -> None:
     settings, folder, orders = settings_for(temporal_local, tmp_path), tmp_path / "provider", 200 if full else 6
     _request(folder, orders)

@@ -139,7 +139,6 @@ def shop(temporal_local: Client, tmp_path: Path) -> Shop:
     return Shop(temporal_local, tmp_path)
 
 
-@pytest.mark.full_only(like="test_only_the_same_environment_undoes_the_calls_of_a_dead_process")
 def test_a_living_process_undoes_its_own_calls(shop: Shop) -> None:
     shop.code.write_text(APP.replace("Countermand(lease", f"Countermand(name='{shop.folder.name}', lease"))
 
@@ -165,7 +164,6 @@ async def test_only_the_same_environment_undoes_the_calls_of_a_dead_process(shop
         await until(is_undone)
 
 
-@pytest.mark.full_only(like="test_only_the_same_environment_undoes_the_calls_of_a_dead_process")
 async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_process(shop: Shop) -> None:
     async def is_undone() -> bool:
         return shop.stock == (10, 10)
@@ -177,8 +175,6 @@ async def test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_proce
         await until(is_undone)
 
 
-@pytest.mark.full_only(like="test_another_process_undoes_for_the_right_tenant")
-@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("tool", "field"), [("by_argument", "qty"), ("by_result", "units")])
 def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str) -> None:
     saga_id = shop.run("shop.py", tool)
@@ -199,7 +195,6 @@ def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -
     assert shop.stock == (9, 10)
 
 
-@pytest.mark.full_only(like="test_a_tool_that_is_added_at_the_start_undoes_the_call_of_a_dead_process")
 def test_a_tool_that_a_factory_has_made_in_a_script_is_revoked(shop: Shop) -> None:
     factory = """
 def tool_for(change):

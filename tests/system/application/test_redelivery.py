@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
@@ -51,7 +50,6 @@ class Server:
         return under_way
 
 
-@pytest.mark.full_only(like="test_each_action_has_its_effect_once")
 async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_path: Path, full: bool) -> None:
     chance, settings = random.Random(54), settings_for(temporal_local, tmp_path)  # noqa: S311 - a fixed sequence
     texts = {f"event-{no}": f"make:{tmp_path}/{no}a make:{tmp_path}/{no}b" for no in range(200 if full else 12)}

@@ -34,8 +34,6 @@ BEFORE = UNDER_WAY | {"compensating flight", "committed flight", "committed hote
 RIGHT = UNDER_WAY | {"open hotel", "approval hotel"}
 FINISHED = {"open": "committed", "approval": "committed", "committed": "compensated"}
 
-full_only = pytest.mark.full_only(like="test_a_renamed_tool_continues_and_undoes_its_earlier_calls")
-
 
 @dataclass(frozen=True)
 class Deployment:
@@ -132,7 +130,6 @@ async def test_a_renamed_tool_continues_and_undoes_its_earlier_calls(old: Deploy
     await new.finishes_right()
 
 
-@full_only
 async def test_a_renamed_node_holds_the_runs_that_wait_for_it(old: Deployment) -> None:
     async with old.with_variables(RELEASE="renamed node").running("finish") as outcomes:
         for name in ("open", "approval"):
@@ -142,7 +139,6 @@ async def test_a_renamed_node_holds_the_runs_that_wait_for_it(old: Deployment) -
     await old.finishes_right()
 
 
-@full_only
 async def test_a_removed_tool_holds_every_saga_that_has_called_it(old: Deployment) -> None:
     new = old.with_variables(RELEASE="removed tool")
 
@@ -156,7 +152,6 @@ async def test_a_removed_tool_holds_every_saga_that_has_called_it(old: Deploymen
     await old.finishes_right()
 
 
-@full_only
 async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(old: Deployment) -> None:
     new = old.with_variables(RELEASE="changed argument")
 
@@ -179,7 +174,6 @@ async def test_a_changed_argument_holds_the_runs_and_leaves_an_undo_to_a_person(
     assert old.booked >= RIGHT
 
 
-@pytest.mark.full_only(like="test_locks_and_conversations_go_on_without_the_old_key")
 async def test_a_key_is_retired_once_nothing_needs_it(old: Deployment) -> None:
     rotated = old.with_variables(COUNTERMAND_PAYLOAD_KEY=f"{NEW_KEY} {OLD_KEY}")
     retired = old.with_variables(COUNTERMAND_PAYLOAD_KEY=NEW_KEY)

@@ -84,6 +84,7 @@ async def _is_held(client: Client, order: Order) -> bool:
     return (order.folder / "held").exists() or bool(await _approvals(client, order))
 
 
+@pytest.mark.gate
 async def test_every_order_that_would_have_committed_commits_after_a_kill(
     temporal_local: Client, tmp_path: Path
 ) -> None:
@@ -126,7 +127,6 @@ async def test_a_worker_that_exits_hands_its_runs_over(
     assert all(order.files("called") == ["flight", "hotel"] for order in orders.values()) or not drain
 
 
-@pytest.mark.full_only(like="test_a_worker_that_exits_hands_its_runs_over")
 async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:

@@ -87,6 +87,7 @@ def secured(tmp_path: Path) -> Generator[tuple[int, Path]]:
         yield port, certificate
 
 
+@pytest.mark.gate
 async def test_the_cache_works_over_tls_with_least_privileges(secured: tuple[int, Path]) -> None:
     port, certificate = secured
     url = f"rediss://worker:pass%3Aw%40rd@{HOST}:{port}/0?ssl_ca_certs={certificate}"

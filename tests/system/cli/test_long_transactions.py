@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import httpx2
-import pytest
 from temporalio.client import Client
 
 from countermand.saga import PendingStep
@@ -39,7 +38,6 @@ def _kill(*pids: int) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.full_only(like="test_each_message_of_an_own_agent_can_have_its_own_process")
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
         "COUNTERMAND_TOOLS": f"{REAL},tests.system.cli.trip_files:PACK",
@@ -84,7 +82,6 @@ async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp
     ]
 
 
-@pytest.mark.full_only(like="test_the_last_message_decides_about_all")
 async def test_each_message_of_an_own_agent_can_have_its_own_process(temporal_local: Client, tmp_path: Path) -> None:
     environment = os.environ | settings_for(temporal_local, tmp_path).environment | {"TRIP_FOLDER": str(tmp_path)}
     for what, left in (("flight", ["flight"]), ("hotel", ["flight", "hotel"]), ("car", [])):

@@ -86,7 +86,6 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
         yield Sagas(env, tmp_path / "state", committed, with_residual, terminated)
 
 
-@pytest.mark.full_only(like="test_with_the_pack_in_countermand_tools_each_command_works")
 async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_nothing(
     sagas: Sagas, tmp_path: Path
 ) -> None:

@@ -149,7 +149,6 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(
     assert booked(tmp_path) == BOOKED
 
 
-@pytest.mark.full_only(like="test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable")
 @pytest.mark.parametrize(
     ("databases", "error"),
     [(["temporal.db"], "Temporal has gone back in time"), (["temporal.db", "audit.db"], "database has gone back")],

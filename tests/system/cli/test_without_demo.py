@@ -40,7 +40,6 @@ async def test_a_command_without_an_agent_says_how_to_name_a_graph(commands: Com
     assert not commands.folder.exists()
 
 
-@pytest.mark.full_only(like="test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks")
 async def test_the_embedded_servers_have_no_world(commands: Commands) -> None:
     async with commands.up() as running:
         servers = running.servers()

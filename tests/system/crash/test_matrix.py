@@ -7,17 +7,10 @@ from tests.system.crash.journal import Journal
 from tests.system.crash.matrix import run_cases
 from tests.system.crash.testbed import CrashTestbed
 
-TESTED_ELSEWHERE = {
-    Disruption.KILL_WORKER: "test_another_worker_ends_every_order_as_the_killed_one_would_have",
-    Disruption.CUT_REDIS: "test_losing_redis_during_every_turn_changes_no_answer",
-    Disruption.CANCEL: "test_a_cancelled_call_that_still_lands_is_undone",
-    Disruption.RESET: "test_an_undo_in_flight_at_a_reset_is_not_overtaken",
-}
-
 
 def marks_of(disruption: Disruption) -> list[pytest.MarkDecorator]:
-    like = TESTED_ELSEWHERE.get(disruption)
-    return [pytest.mark.full_only(like=like)] if like else []
+    """The gate kills a single worker in ``test_takeover.py``, and terminates sagas in the integration tier."""
+    return [pytest.mark.gate] if disruption is Disruption.KILL_ALL else []
 
 
 @pytest.mark.parametrize(

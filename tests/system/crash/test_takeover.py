@@ -58,6 +58,7 @@ async def other_worker(testbed: CrashTestbed, tmp_path: Path) -> AsyncGenerator[
         await testbed.start(testbed.worker)
 
 
+@pytest.mark.gate
 async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
     testbed: CrashTestbed, other_worker: int, tmp_path: Path
 ) -> None:
@@ -104,7 +105,6 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
         assert continued - killed < WITHIN_S, order.case.name
 
 
-@pytest.mark.full_only(like="test_a_worker_that_exits_hands_its_runs_over")
 async def test_a_stopped_worker_finishes_its_call_and_another_continues(
     testbed: CrashTestbed, other_worker: int
 ) -> None:

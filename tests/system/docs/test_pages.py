@@ -92,7 +92,6 @@ async def test_a_revocation_without_a_worker_says_how_to_start_one(reader: Reade
     await reader.type(Command("countermand saga revoke --user ada --last --yes &", shown="…'countermand worker …"))
 
 
-@pytest.mark.full_only(like="test_the_commands_print_what_the_page_shows")
 @pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
 async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""

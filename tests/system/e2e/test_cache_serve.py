@@ -57,6 +57,7 @@ def events_of(page: JsonObject) -> tuple[FeedEvent, ...]:
     return FeedPage.model_validate(page).events
 
 
+@pytest.mark.gate
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("serve", [over_stdio, over_http])
 async def test_another_agent_reads_a_conversation_and_stores_a_fact(

@@ -66,7 +66,6 @@ async def test_an_order_commits_with_all_its_effects(commands: Commands, embedde
     assert turn.saga.id in (await commands.run("saga", "list", "--state", "committed", "--limit", "1")).out
 
 
-@pytest.mark.full_only(like="test_a_failed_order_is_undone_and_its_history_replays")
 async def test_after_a_provider_failure_all_steps_are_undone_in_reverse_order(
     commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
@@ -228,7 +227,6 @@ async def test_ctrl_c_undoes_the_turn_and_keeps_the_conversation_open(
     assert in_effect == []
 
 
-@pytest.mark.full_only(like="test_sigterm_undoes_the_current_order")
 async def test_ctrl_c_in_a_script_undoes_the_turn_sends_no_further_message_and_exits_with_130(
     commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
@@ -245,7 +243,6 @@ async def test_ctrl_c_in_a_script_undoes_the_turn_sends_no_further_message_and_e
     assert await embedded_world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_another_worker_ends_every_order_as_the_killed_one_would_have")
 async def test_an_order_commits_although_its_worker_is_killed_between_two_steps(
     commands: Commands, running: Running, embedded_world: WorldUnderTest
 ) -> None:

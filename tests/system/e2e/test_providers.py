@@ -13,7 +13,6 @@ from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
 
-@pytest.mark.full_only(like="test_token_usage_and_cost_are_reported")
 async def test_a_providers_model_places_an_order_over_the_streaming_api(
     commands: Commands, embedded_world: WorldUnderTest, provider: Provider
 ) -> None:

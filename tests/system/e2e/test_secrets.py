@@ -306,7 +306,6 @@ async def test_no_entry_point_stores_or_shows_a_planted_secret(
     assert found_in(stored | shown, *PLANTED.values(), SETTING) == set()
 
 
-@pytest.mark.full_only(like="test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the_email_address")
 async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_servers_token(
     seeded: Commands, servers: Running
 ) -> None:

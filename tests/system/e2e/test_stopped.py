@@ -55,6 +55,7 @@ async def test_ctrl_c_during_imports_exits_cleanly(commands: Commands, imported:
     assert (ran.code, ran.out, clean(ran)) == (130, "", True)
 
 
+@pytest.mark.gate
 async def test_sigterm_undoes_the_current_order(commands: Commands, embedded_world: WorldUnderTest) -> None:
     slow = await embedded_world.fault("dns.register", "slow", delay_s=8, times=1)
     process = await commands.start("chat", "--yes", "-m", ORDER, "-m", ORDER)

@@ -103,7 +103,6 @@ async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     assert driver.returncode == 3
 
 
-@pytest.mark.full_only(like="test_a_corrected_line_is_run_and_other_lines_are_not_charged_again")
 async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_charges_each_order_once(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
@@ -141,7 +140,6 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     assert len(captures) == 6
 
 
-@pytest.mark.full_only(like="test_lines_that_another_batch_with_the_same_file_name_placed_are_found")
 async def test_the_user_is_asked_before_orders_are_placed_again(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:

@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-import pytest
-
 from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
@@ -68,7 +66,6 @@ async def fail_every_tenth_line(world: WorldUnderTest, batch: str, count: int) -
         await world.fault("dns.register", "decline", key=f"{batch}/h{n}:{DNS_STEP}")
 
 
-@pytest.mark.full_only(like="test_losing_the_client_and_the_worker_changes_no_result")
 async def test_killing_driver_worker_and_server_does_not_change_the_result(
     commands: Commands, running: Running, embedded_world: WorldUnderTest, tmp_path: Path, full: bool
 ) -> None:

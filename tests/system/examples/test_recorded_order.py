@@ -39,7 +39,6 @@ async def test_a_refused_route_undoes_all_earlier_effects(commands: Commands) ->
     ]
 
 
-@pytest.mark.full_only(like="test_the_order_is_the_same_as_recorded")
 async def test_the_model_that_was_recorded_need_not_be_installed(commands: Commands, tmp_path: Path) -> None:
     bundle = json.loads(BUNDLE.read_text("utf-8"))
     bundle["runs"]["inputs"][0]["context"]["model"] = "cohere:command-a"

@@ -136,7 +136,6 @@ async def test_its_tools_fulfil_the_contract(tool: Declared, args: BaseModel, wo
         assert await check_tool(tool, sample, world) == []
 
 
-@pytest.mark.full_only(like="test_when_dns_is_declined_the_server_is_terminated_then_the_payment_refunded")
 def test_it_runs_as_a_program() -> None:
     program = Path(reference_article.__file__)
     ran = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=600, check=False)

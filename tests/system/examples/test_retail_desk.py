@@ -49,7 +49,6 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
-@pytest.mark.full_only(like="test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks")
 def test_its_own_tests_pass_from_the_wheel(
     python: Path, tmp_path: Path, full: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -67,7 +66,6 @@ def test_its_own_tests_pass_from_the_wheel(
         print("", *(line for line in output.splitlines() if line.startswith("plans:") or " passed" in line), sep="\n")  # noqa: T201 - shows which plans ran
 
 
-@pytest.mark.full_only(like="test_with_the_pack_installed_as_an_entry_point_a_saga_is_revoked")
 def test_a_chat_serves_the_tools_of_an_installed_pack(python: Path, tmp_path: Path) -> None:
     shop = {
         "RETAIL_DESK_DATABASE": f"sqlite:///{tmp_path}/shop.db",

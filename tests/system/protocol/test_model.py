@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.protocol.tables import SMALL, removals, searches
 
 PAGE = (Path(__file__).parents[3] / "docs/concepts/protocol.md").read_text("utf-8").splitlines()
@@ -16,7 +14,6 @@ def test_no_state_violates_an_invariant_and_the_page_shows_how_many_there_are() 
     assert all(row.endswith("| none |") for row in rows[2:])
 
 
-@pytest.mark.full_only(like="test_no_state_violates_an_invariant_and_the_page_shows_how_many_there_are")
 def test_every_rule_is_needed_and_the_page_shows_why() -> None:
     rows = list(removals())
 

@@ -97,7 +97,6 @@ async def test_the_workflows_of_a_build_without_workers_are_found_and_adopted(
     assert len(await world.active_effects()) == 2
 
 
-@pytest.mark.full_only(like="test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_paused_run")
 async def test_a_server_that_is_never_activated_takes_over_and_so_does_an_earlier_one(shop: Shop) -> None:
     async with shop.server("1") as first:
         await shop.run(first, GO)
@@ -110,7 +109,6 @@ async def test_a_server_that_is_never_activated_takes_over_and_so_does_an_earlie
     assert shop.desk.booked == ["flight", "flight", "hotel", "taxi"]
 
 
-@pytest.mark.full_only(like="test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_paused_run")
 async def test_the_next_build_rolls_back_a_paused_run_that_is_never_resumed(shop: Shop) -> None:
     async def is_undone() -> bool:
         return not shop.desk.booked
@@ -123,7 +121,6 @@ async def test_the_next_build_rolls_back_a_paused_run_that_is_never_resumed(shop
         await until(is_undone)
 
 
-@pytest.mark.full_only(like="test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_paused_run")
 async def test_a_worker_displaces_no_build_that_runs_and_none_that_has_replaced_it(temporal_local: Client) -> None:
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
 

@@ -54,6 +54,7 @@ async def secured(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Secu
         )
 
 
+@pytest.mark.gate
 async def test_a_client_with_a_certificate_connects(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in secured.variables.items():
         monkeypatch.setenv(name, value)

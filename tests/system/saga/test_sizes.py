@@ -217,8 +217,6 @@ async def test_large_parallel_calls_stay_below_the_message_limit(worker: Running
     assert STORE.of(handle.id) == []
 
 
-@pytest.mark.full_only(like="test_a_saga_ends_whole_whatever_the_size_of_its_payloads")
-@pytest.mark.sampled(every=2)
 async def test_a_saga_takes_no_step_once_its_history_is_too_large(worker: RunningWorker) -> None:
     groups = tuple((("store_bulk", Bulk(args=900 * KB)),) for _ in range(20))
     handle = await worker.client.start_workflow(

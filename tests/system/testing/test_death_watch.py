@@ -6,8 +6,6 @@ import signal
 import subprocess
 import sys
 
-import pytest
-
 from countermand.testing.servers import until
 from tests.support.servers.redis_servers import valkey_program
 from tests.system.testing import mid_flight
@@ -35,7 +33,6 @@ def processes(session: int) -> dict[int, str]:
     return found
 
 
-@pytest.mark.full_only(like="test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data")
 async def test_a_killed_test_run_leaves_no_server_running() -> None:
     run = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider", mid_flight.__file__,

@@ -32,6 +32,7 @@ def session_of(env: DemoEnv, talk: Talk) -> WorkflowHandle[ChatSession, object]:
     return env.client.get_workflow_handle_for(ChatSession.run, talk.chat.session)
 
 
+@pytest.mark.smoke
 async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
 

@@ -69,6 +69,7 @@ async def test_a_cancel_during_undo_to_undoes_the_remaining_steps_too(runner: Sa
     assert finished.undone == [2, 1]
 
 
+@pytest.mark.smoke
 async def test_a_cancelled_call_that_still_lands_is_undone(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money", "hangs_after"), cancel_at=("2 do ends",))
 

@@ -1,11 +1,8 @@
-import pytest
-
 from countermand import SagaState
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
 
 
-@pytest.mark.slow
 async def test_a_mail_that_lands_after_its_timeout_commits_the_order(saga_env: DemoEnv) -> None:
     # The first attempt times out after 5 seconds; the retries find its key in use until none is left.
     await saga_env.world.fault("mail.send", "slow", delay_s=11, times=1)

@@ -10,6 +10,7 @@ from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import SagaRunner, call
 
 
+@pytest.mark.smoke
 async def test_steps_are_undone_in_reverse(runner: SagaRunner) -> None:
     finished = await runner.run(
         call("hold_stock"), call("hold_money"), call("make_cluster"), call("write_route", "refused")
@@ -28,6 +29,7 @@ async def test_a_refused_step_is_not_undone(runner: SagaRunner) -> None:
     assert finished.report.steps[1].outcome is Outcome.REFUSED
 
 
+@pytest.mark.smoke
 async def test_a_successful_saga_commits_and_keeps_its_effects(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money"), call("send_note"))
 
@@ -43,6 +45,7 @@ async def test_a_call_that_failed_before_its_effect_is_retried(runner: SagaRunne
     assert finished.reached.count("1 do begins") == 2
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("fault", ["lost_after", "breaks_after", "hangs_after"])
 async def test_a_call_whose_response_was_lost_is_found_by_its_probe_and_not_repeated(
     runner: SagaRunner, fault: CallFault

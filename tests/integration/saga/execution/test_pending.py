@@ -78,6 +78,7 @@ async def test_the_probe_ends_the_wait(saga_env: SagaEnv, answer: str, booked: l
     assert order.books == Books(transfer=answer, booked=booked)
 
 
+@pytest.mark.smoke
 async def test_only_the_first_valid_completion_counts_and_a_revoke_gets_its_result(saga_env: SagaEnv) -> None:
     order = await Order.start(saga_env, "blind_transfer")
     key = (await order.awaited()).key

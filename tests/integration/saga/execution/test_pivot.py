@@ -8,6 +8,7 @@ from tests.support.sagas.runner import SagaRunner, call
 from tests.support.sagas.scripted_saga import UndoTo
 
 
+@pytest.mark.smoke
 async def test_a_cancel_after_the_pivot_does_not_undo_anything(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_money"), call("send_note"), call("look_up"), cancel_at=("3 do begins",))
 

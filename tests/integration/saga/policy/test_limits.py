@@ -105,6 +105,7 @@ async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEn
     assert await active_kinds(saga_env) == ["payment"]
 
 
+@pytest.mark.smoke
 async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full: bool) -> None:
     allowed, ordered = (10, 50) if full else (2, 5)
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=allowed))
@@ -147,7 +148,7 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
     assert await saga_env.world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_a_declined_card_uses_up_nothing_of_the_day")
+@pytest.mark.nightly
 async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     model = script(QUOTE, declined, CHARGE, BYE)

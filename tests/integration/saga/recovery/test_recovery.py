@@ -64,6 +64,7 @@ async def test_concurrent_janitors_start_one_recovery(saga_env: DemoEnv) -> None
     assert len(voids) == 1
 
 
+@pytest.mark.smoke
 async def test_a_sweep_recovers_a_terminated_saga_and_leaves_a_committed_one_unchanged(saga_env: DemoEnv) -> None:
     committed = await saga_env.run_plan(*ORDER_PLAN)
     before = await active_kinds(saga_env)
@@ -110,7 +111,7 @@ async def test_a_terminated_recovery_is_resumed(saga_env: DemoEnv) -> None:
     assert operations.count("cloud.terminate_cluster") == 1
 
 
-@pytest.mark.full_only(like="test_a_terminated_recovery_is_resumed")
+@pytest.mark.nightly
 async def test_a_saga_reset_after_its_recovery_and_terminated_again_is_recovered_again(
     saga_env: DemoEnv,
 ) -> None:

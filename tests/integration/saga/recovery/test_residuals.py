@@ -52,6 +52,7 @@ async def test_only_the_card_hold_is_released_behind_a_refused_undo(saga_env: De
     assert {step.no: step.compensation for step in report.steps}[ROUTE] is Compensation.FAILED
 
 
+@pytest.mark.smoke
 async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     still_down = await decide(saga_env.client, report.id, decision(Choice.RETRY))
@@ -124,7 +125,7 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     assert await active_kinds(saga_env) == ["route"]
 
 
-@pytest.mark.full_only(like="test_terminated_residuals_are_resumed_with_their_decisions")
+@pytest.mark.nightly
 async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     # Before their first workflow task there is nothing to resume from.

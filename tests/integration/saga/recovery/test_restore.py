@@ -56,7 +56,7 @@ async def settle(env: DemoEnv, saga_id: str, step_no: int, choice: Choice) -> Sa
     return (await read_saga(env.client, saga_id)).state
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unknown_rest(env: DemoEnv) -> None:
     async with build_worker(env.client, task_queue=env.task_queue):
         saga_id = await half_an_order(env)
@@ -89,7 +89,6 @@ async def read_recorded_step(env: DemoEnv, saga_id: str, step_no: int) -> Record
     return saga.steps[step_no - 1]
 
 
-@pytest.mark.smoke
 async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
     async with build_worker(env.client, task_queue=env.task_queue):
         saga_id = await half_an_order(env)

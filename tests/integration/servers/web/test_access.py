@@ -8,7 +8,6 @@ import uuid
 from contextlib import AsyncExitStack
 
 import httpx2
-import pytest
 from pydantic import JsonValue
 from starlette.routing import Route
 from temporalio.client import Client
@@ -60,7 +59,6 @@ def rpc(method: str, params: JsonObject) -> JsonObject:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 
 
-@pytest.mark.slow
 async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     saga = await shop.say("talk", "hello")
     session = saga.partition("/")[0]
@@ -229,7 +227,6 @@ async def test_the_saga_of_a_key_is_shown_and_revoked_like_any_other(shop: Shop)
     assert (await shop.post("/api/revocations", {"id": saga}, "operator-other")).is_success
 
 
-@pytest.mark.smoke
 async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, served: Served) -> None:
     message: JsonObject = {"session": "wide", "text": served.order()}
     wider: JsonObject = {"team": "four", "model": "stub", "policy": {}, "tenant": "a", "confirmed": True, "by": "bob"}

@@ -5,6 +5,7 @@ import uuid
 from dataclasses import replace
 
 import httpx2
+import pytest
 from ag_ui.core import (
     Event,
     RunErrorEvent,
@@ -46,6 +47,7 @@ def outcome_of(events: list[Event]) -> RunFinishedOutcome | None:
     return last.outcome
 
 
+@pytest.mark.smoke
 async def test_agui_streams_an_answer_and_its_steps(served: Served) -> None:
     events = await run_agent(served, f"agui-{uuid.uuid4().hex[:8]}", say(served.order()))
     text = "".join(event.delta for event in events if isinstance(event, TextMessageContentEvent))

@@ -34,7 +34,6 @@ def database_files(folder: Path) -> bytes:
     return b"".join(file.read_bytes() for file in folder.glob("audit.db*"))
 
 
-@pytest.mark.slow
 async def test_a_user_is_erased_once_their_sagas_have_ended(
     shop: Shop, page_valkey: RedisServer, tmp_path: Path
 ) -> None:
@@ -97,7 +96,6 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
         assert verify(log, read_keyring(tmp_path / KEYRING_FILE)).findings == ()
 
 
-@pytest.mark.smoke
 async def test_a_batch_is_erased_without_another_tenants_equal_lines(
     shop: Shop, page_valkey: RedisServer, tmp_path: Path
 ) -> None:

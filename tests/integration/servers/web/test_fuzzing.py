@@ -30,7 +30,7 @@ def damaged(value: JsonValue) -> Iterator[JsonValue]:
         yield from ([changed] for changed in damaged(value[0]))
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_damaged_requests(shop: Shop, full: bool) -> None:
     saga = await shop.say("fuzz", "hello")
     session = saga.partition("/")[0]

@@ -95,6 +95,7 @@ async def run(path: Path, *options: str) -> int:
     return await asyncio.to_thread(main.run, ["replay", "run", str(path), "--graph", "travel:agent", *options])
 
 
+@pytest.mark.nightly
 async def test_the_command_shows_the_steps_and_what_is_not_tested(
     sagas: Countermand, agency: Agency, capsys: pytest.CaptureFixture[str]
 ) -> None:

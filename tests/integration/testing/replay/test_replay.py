@@ -158,6 +158,7 @@ async def test_a_replay_supplies_a_store_as_langgraphs_server_does(sagas: Counte
     assert shop.log == []
 
 
+@pytest.mark.nightly
 async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand, shop: Shop) -> None:
     agent, approve = agent_of(sagas, shop), Command(resume={"decisions": [{"type": "approve"}]})
     path = await recorded(sagas, agent, "book:flight mail:last", approve)
@@ -169,6 +170,7 @@ async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand
     assert [line for line in shop.log if line != "price"] == ["book flight", 'mail {"id": 42}']
 
 
+@pytest.mark.nightly
 async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, shop: Shop) -> None:
     agent = agent_of(sagas, shop)
     turn = await sagas.chat(sagas.serve(agent, name="shop")).asay("book:flight book:car")
@@ -203,7 +205,7 @@ async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, 
     assert "hidden-by-the-wrapper" not in path.read_text()
 
 
-@pytest.mark.full_only(like="test_a_difference_is_shown_at_its_step")
+@pytest.mark.nightly
 async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Countermand, shop: Shop) -> None:
     broken, repaired = agent_of(sagas, shop, refusals=()), agent_of(sagas, shop)
     path = await recorded(sagas, broken, "book:flight book:car")
@@ -251,7 +253,7 @@ async def test_a_difference_is_shown_at_its_step(
         replay_bundle(graph, path)
 
 
-@pytest.mark.full_only(like="test_a_replay_calls_no_model_no_tool_and_no_undo")
+@pytest.mark.nightly
 async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Countermand, shop: Shop) -> None:
     (search, _, book, _), model, searches = shop.tools(), Model(shop=shop, cache=False), ["flight", "hotel"]
 

@@ -12,7 +12,7 @@ from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import Desk
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("kind", "served"), [("typed", False), ("typed", True), ("plain", True)])
 async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *, served: bool) -> None:
@@ -69,7 +69,7 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
         replay_bundle(graph, path, real=["book"], state=Agency().state)
 
 
-@pytest.mark.full_only(like="test_a_bundle_can_not_make_a_tool_run")
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["lost-answer", "failing-undo"])
 async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Countermand, kind: str) -> None:
     agency = Agency()
@@ -85,6 +85,7 @@ async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Count
     assert agency.rows == {}
 
 
+@pytest.mark.nightly
 async def test_a_lost_answer_needs_attention_if_only_the_result_identifies_the_effect(sagas: Countermand) -> None:
     desk = Desk()
     graph = sagas.wrap(desk.agent("book:flight", checkpointer=InMemorySaver()))
@@ -98,6 +99,7 @@ async def test_a_lost_answer_needs_attention_if_only_the_result_identifies_the_e
     assert desk.booked == ["flight", "flight"]
 
 
+@pytest.mark.nightly
 async def test_a_state_verifies_no_undo_if_no_effect_is_real(sagas: Countermand) -> None:
     agency = Agency()
     graph = two_agents(sagas, agency.plain_tool())
@@ -121,6 +123,7 @@ async def test_a_bundle_can_not_make_a_tool_run(sagas: Countermand, tmp_path: Pa
     assert agency.requests == 2
 
 
+@pytest.mark.nightly
 async def test_a_fault_does_not_hide_an_earlier_difference(sagas: Countermand) -> None:
     graph = two_agents(sagas, Agency().plain_tool())
     path = await recorded(sagas, graph, "A trip")

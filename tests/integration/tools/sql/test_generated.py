@@ -137,7 +137,7 @@ async def outcome_of(seed: str, other: OtherProgram) -> str:
     return "restored"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.timeout(3600)
 async def test_an_undo_leaves_what_the_other_writes_alone_would(other: OtherProgram, full: bool) -> None:
     outcomes = Counter([await outcome_of(str(seed), other) for seed in range(1_000 if full else 40)])

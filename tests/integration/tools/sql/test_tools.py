@@ -78,6 +78,7 @@ async def test_an_undo_restores_values_of_every_type(shop: DatabaseUnderTest) ->
     assert await shop.snapshot() == before
 
 
+@pytest.mark.smoke
 async def test_a_row_that_another_program_changed_since_is_not_overwritten(shop: DatabaseUnderTest) -> None:
     call, args = new_call(), Sell(order_no=7, item="lamp")
     await sell.declaration.forward(call, args)
@@ -119,6 +120,7 @@ async def test_what_another_program_wrote_before_a_call_is_what_its_undo_restore
         await undo(sell, first, args)
 
 
+@pytest.mark.nightly
 async def test_concurrent_calls_lose_no_change_and_are_all_undone(shop: DatabaseUnderTest) -> None:
     start = await shop.snapshot()
     calls = {new_call(): Sell(order_no=10 + no, item="lamp") for no in range(16)}

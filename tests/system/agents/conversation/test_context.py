@@ -130,7 +130,6 @@ async def test_the_feed_has_the_steps_and_the_models_words(
     assert sorted(str(step) for step in ended) == sorted(str(step.no) for step in placed.saga.steps)
 
 
-@pytest.mark.full_only(like="test_a_turn_reads_the_context_that_the_previous_turn_cached")
 async def test_a_shortened_conversation_is_still_found_in_the_cache(
     temporal_local: Client, world: WorldUnderTest, valkey: RedisServer
 ) -> None:

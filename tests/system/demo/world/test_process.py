@@ -69,7 +69,6 @@ async def test_the_process_stops_cleanly_on_a_signal(signal_number: signal.Signa
         assert await asyncio.to_thread(process.wait, 10) == 0
 
 
-@pytest.mark.full_only(like="test_state_keys_tombstones_faults_and_clock_survive_a_kill")
 async def test_a_switched_fault_does_not_survive_a_kill(tmp_path: Path) -> None:
     db = tmp_path / "world.db"
     with world_process("--db", db) as (process, url):

@@ -37,7 +37,6 @@ async def test_commands_share_servers_that_stop_after_the_last_command_even_if_i
     assert not socket_path(folder).exists()
 
 
-@pytest.mark.full_only(like="test_commands_share_servers_that_stop_after_the_last_command_even_if_it_is_killed")
 async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_path: Path) -> None:
     settings = Settings(state_folder=tmp_path)
     async with use_servers(settings) as first:
@@ -51,7 +50,6 @@ async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_pa
     assert (await Commands(tmp_path).run("down")).code == 0
 
 
-@pytest.mark.full_only(like="test_an_unreachable_configured_server_is_a_one_line_error")
 async def test_a_configured_address_takes_precedence_over_an_embedded_one(shared: Commands, running: Running) -> None:
     settings = Settings(state_folder=shared.folder, world_url="http://127.0.0.1:1")
 

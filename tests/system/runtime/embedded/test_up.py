@@ -79,6 +79,7 @@ async def test_the_swarms_worker_has_a_lower_priority(running: Running) -> None:
     assert os.getpriority(os.PRIO_PROCESS, swarms) > os.getpriority(os.PRIO_PROCESS, chats)
 
 
+@pytest.mark.gate
 async def test_a_killed_temporal_comes_back_at_its_address_with_all_it_knew(running: Running) -> None:
     client = await _client(running)
     await client.start_workflow("PlannedSaga", id="kept", task_queue="nobody")
@@ -121,7 +122,6 @@ async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data
             assert await second.process.wait() == 0
 
 
-@pytest.mark.full_only(like="test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data")
 async def test_ephemeral_servers_leave_nothing(commands: Commands, tmp_path_factory: pytest.TempPathFactory) -> None:
     temporary = tmp_path_factory.mktemp("e")
     elsewhere = replace(commands, environment={"TMPDIR": str(temporary)})

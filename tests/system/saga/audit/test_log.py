@@ -68,6 +68,7 @@ def test_fifty_concurrent_appends_from_four_processes_make_one_log_on_postgresql
     append_from_four_processes(tmp_path, postgresql, postgresql)
 
 
+@pytest.mark.gate
 def test_the_log_on_postgresql_forgets_and_amends_as_on_sqlite(tmp_path: Path, postgresql: str) -> None:
     signer = create_development_key(tmp_path)
     with closing(AuditLog(postgresql, salts=Salts(postgresql), signer=signer)) as log:

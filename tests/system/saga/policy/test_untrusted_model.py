@@ -118,7 +118,6 @@ async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
     assert await saga_env.world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_a_model_that_repeats_a_refused_call_is_stopped_and_undone")
 async def test_a_model_that_never_ends_is_stopped(saga_env: DemoEnv, script: Script) -> None:
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, *[QUOTE] * 50))).result()
 

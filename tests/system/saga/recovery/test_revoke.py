@@ -89,7 +89,6 @@ async def test_a_saga_is_compensating_before_a_worker_begins_its_revocation(
     assert await world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_a_saga_is_compensating_before_a_worker_begins_its_revocation")
 async def test_a_revocation_says_so_if_no_worker_has_its_undos(temporal_local: Client, world: WorldUnderTest) -> None:
     bank = Bank(timedelta())
     async with served(temporal_local, world, bank.tools) as env:

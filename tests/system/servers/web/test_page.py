@@ -56,6 +56,7 @@ class Findings(BaseModel):
     violations: list[Violation]
 
 
+@pytest.mark.gate
 async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> None:
     await page.goto("/")
     await page.get_by_label("Your message").fill(served.order())
@@ -70,7 +71,6 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     assert len(await served.world.active_effects()) > 0
 
 
-@pytest.mark.full_only(like="test_a_committed_saga_is_revoked")
 async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     page: Page, served: Served, tmp_path: Path
 ) -> None:
@@ -132,7 +132,6 @@ async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> No
     assert await served.world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Served) -> None:
     await asyncio.gather(*(served.say("hello " * 40) for _ in range(6)))
     await page.set_viewport_size({"width": 360, "height": 640})
@@ -157,6 +156,7 @@ async def test_a_plan_does_not_count_as_a_saga(page: Page, served: Served) -> No
     assert [one.typed_search_attributes.get(SAGA_STATE) for one in await dry_runs()] == [None]
 
 
+@pytest.mark.gate
 async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -> None:
     await served.world.fault("dns.register", "http_503")
     for undo in ("cloud.delete_load_balancer", "cloud.terminate_cluster", "payments.void", "inventory.release"):
@@ -184,7 +184,7 @@ async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
     assert await served.world.active_effects() == []
 
 
-@pytest.mark.full_only(like="test_two_customers_order_at_once_and_see_only_their_own")
+@pytest.mark.gate
 async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
     async with with_policy(served, Policy(approvals={"capture_payment": "always"}, four_eyes=True)) as strict:
         await order_with_four_eyes(page, strict)
@@ -228,7 +228,6 @@ async def test_a_message_can_be_written_while_the_conversation_loads(page: Page,
     await expect(page.locator(".answer").last).to_contain_text("Say yes")
 
 
-@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
     await served.world.fault("dns.register", "decline")
     await served.world.fault("cloud.terminate_cluster", "decline")
@@ -244,6 +243,7 @@ async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
     assert await served.world.active_effects() == []
 
 
+@pytest.mark.gate
 async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     ticket = await served.say(served.order())
     await page.goto(f"/sagas/{ticket.saga_id}")
@@ -290,7 +290,7 @@ async def test_a_batch_is_previewed_and_taken_back(page: Page, served: Served, w
     assert "partly_compensated" in await table.text()
 
 
-@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
+@pytest.mark.gate
 async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Served) -> None:
     async def upload(content: str) -> None:
         file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=content.encode())
@@ -316,7 +316,6 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
 
 
-@pytest.mark.full_only(like="test_pages_are_accessible_and_fit_a_phone")
 @pytest.mark.parametrize("size", [(360, 740), (1200, 800)])
 async def test_the_end_of_a_conversation_is_above_the_composer(
     page: Page, served: Served, size: tuple[int, int]

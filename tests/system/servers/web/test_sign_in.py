@@ -80,6 +80,7 @@ async def test_two_customers_order_at_once_and_see_only_their_own(
         await expect(ada.locator(".login")).to_be_visible()
 
 
+@pytest.mark.gate
 async def test_a_sign_in_works_once_and_only_in_the_browser_that_began_it(
     served: Served, access: AccessControl
 ) -> None:

@@ -115,7 +115,6 @@ def outcomes_in(output: str) -> tuple[dict[int, str], dict[str, Any]]:
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.full_only(like="test_undo_takes_back_the_last_order_after_a_preview")
 @pytest.mark.parametrize("issues", ["postgresql", "gitea"], indirect=True)
 async def test_a_batch_is_taken_back_except_what_people_have_changed(
     issues: Issues, temporal_local: Client, tmp_path: Path, full: bool

@@ -54,6 +54,7 @@ for attempt in {attempts!r}:
 """
 
 
+@pytest.mark.gate
 async def test_a_script_reaches_nothing_of_the_machine(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("secret")
     name, pid = f"countermand-{uuid.uuid4()}", os.getpid()

@@ -53,7 +53,6 @@ async def test_a_script_returns_its_outcome_and_has_no_network_no_rights_and_few
     assert 0 < int(forks) < LIMITS.processes
 
 
-@pytest.mark.full_only(like="test_a_script_that_never_ends_is_stopped_and_its_output_is_kept")
 async def test_a_script_that_never_ends_is_stopped_with_its_daemons() -> None:
     source = "import os\nprint('begun', flush=True)\nif os.fork() == 0: os.setsid()\nwhile True: pass"
 

@@ -47,10 +47,12 @@ async def a_route() -> RouteHostName:
     )
 
 
+@pytest.mark.nightly
 async def test_a_launch_fulfils_the_contract(world: WorldUnderTest) -> None:
     assert await check_tool(launch_instances, a_launch, WiresUnderTest(world)) == []
 
 
+@pytest.mark.nightly
 async def test_a_load_balancer_fulfils_the_contract(world: WorldUnderTest) -> None:
     assert await check_tool(balance_instances, launched, WiresUnderTest(world)) == []
 

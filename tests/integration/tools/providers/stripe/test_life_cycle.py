@@ -58,6 +58,7 @@ async def webhook(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator
         yield send
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("answer", "left"), [("approve", ["charge"]), ("decline", [])])
 async def test_only_the_bank_decides_a_challenge(
     saga_env: DemoEnv, webhook: Webhook, answer: str, left: list[str]
@@ -103,6 +104,7 @@ async def test_a_capture_that_is_processing_is_neither_done_nor_undone(saga_env:
     assert await in_effect(saga_env) == ([] if cancelled else ["charge"])
 
 
+@pytest.mark.nightly
 async def test_a_refund_is_pending_then_succeeds_then_fails(saga_env: DemoEnv, webhook: Webhook) -> None:
     await saga_env.world.seed(refunds_held=True, refund_delay_s=3600)
     paid = await saga_env.run_plan(hold("refundFail"), CAPTURE)

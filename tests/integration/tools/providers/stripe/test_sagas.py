@@ -30,7 +30,7 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
     ] == [(FindingKind.ORPHAN, held.payment_id, 18_500)]
 
 
-@pytest.mark.full_only(like="test_the_order_leaves_nothing_wherever_it_fails")
+@pytest.mark.nightly
 async def test_a_payment_is_undone_wherever_its_saga_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
