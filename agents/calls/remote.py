@@ -208,6 +208,15 @@ class RemoteSaga:
         """Query the saga's progress without taking it over. Returns None if the saga does not exist."""
         return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
 
+    async def progress_if_awaiting_message(self) -> Progress | None:
+        """The progress of a ``keep_open`` saga that waits for its thread's next message; None for any other saga."""
+        saga = await self._request(lambda driven: if_found(driven.handle.describe()))
+        # A query replays the history, which fails for a closed saga of Countermand 0.4.
+        if saga is None or saga.close_time is not None:
+            return None
+        progress = await self.progress()
+        return progress if progress is not None and progress.awaits_message else None
+
     async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
         """Wait for the end of a saga that another run drives.
 

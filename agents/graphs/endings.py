@@ -205,6 +205,11 @@ class Endings:
         if left := self._open.get((name, call_id)):
             self._remember_as_tool(left)
         self._close((name, call_id))
+        if self._tools.is_handoff(name):
+            # The second of two handoffs gets an error that its model never reads. Any agent can make up for it.
+            for key, earlier in self._open.copy().items():
+                if earlier.call["name"] == name and earlier.progress == "failed":
+                    self._close(key)
 
     def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
         """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.

@@ -300,8 +300,8 @@ class Joining:
             return origin.stamp
 
         if origin.stamp.may_stay_open:
-            progress = await transaction.saga(origin.stamp.saga).progress()
-            if progress is not None and progress.awaits_message:
+            progress = await transaction.saga(origin.stamp.saga).progress_if_awaiting_message()
+            if progress is not None:
                 # The run continues that saga, whose limits would not count a call of a tool that it does not know.
                 check_tools(CallMemo.of(progress), transaction.graph_tools)
 

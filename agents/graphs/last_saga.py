@@ -145,7 +145,7 @@ def _needs_notice(report: SagaReport) -> bool:
 async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaReport]:
     """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
     remote = transaction.saga(stamp.saga)
-    if stamp.may_stay_open and not transaction.remote.started and await _awaits_message(remote):
+    if stamp.may_stay_open and not transaction.remote.started and await remote.progress_if_awaiting_message():
         progress = await remote.resume(force=False)
         if progress is not None and progress.awaits_message:
             transaction.earlier = transaction.earlier.merged(stamp.earlier)
@@ -164,11 +164,6 @@ async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> list[SagaR
         # The last run had no saga, so only its stamp says what the thread has spent and read.
         transaction.earlier = transaction.earlier.merged(stamp.earlier)
     return reports
-
-
-async def _awaits_message(remote: RemoteSaga) -> bool:
-    progress = await remote.progress()
-    return progress is not None and progress.awaits_message
 
 
 # A run that is resumed.
@@ -228,6 +223,7 @@ async def _resume_open(transaction: Transaction, stamp: Stamp, remote: RemoteSag
         first_part = await _current_report(transaction, stamp.finishes)
         is_intact = first_part.state is SagaState.COMMITTED or can_go_forward(first_part)
         if not is_intact:
+            # This run holds the lease now, and so need not wait for it.
             remote.started = True
             await remote.end(_FIRST_PART_UNDONE)
             raise SagaRolledBack(await report_of_run(await transaction.engine.client(), stamp.finishes))

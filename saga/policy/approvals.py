@@ -44,6 +44,9 @@ _NEWEST_ALWAYS_QUERIED = 20
 _HAS_ASKED = "countermand.has_asked"
 """The memo key that marks a saga which has asked for an approval, so that listing need not query every saga."""
 
+_DECISION_TIMEOUT = timedelta(seconds=30)
+"""A decision waits longer than a listing, so that another worker can take over from one that has just died."""
+
 _NO_ANSWER = {
     RPCStatusCode.NOT_FOUND,
     RPCStatusCode.DEADLINE_EXCEEDED,
@@ -321,7 +324,7 @@ async def decide_approval(
         NotApprovable: The request is unknown or closed, or the call is not the one that was reviewed.
     """
     saga_id = approval_id.rpartition(":")[0]
-    report = await _query_approvals(client, saga_id) if saga_id else None
+    report = await _query_approvals(client, saga_id, within=_DECISION_TIMEOUT) if saga_id else None
     if report is None:
         raise NotApprovable(f"unknown approval {approval_id!r}: 'countermand approvals list' shows the open ones")
 
@@ -354,11 +357,13 @@ async def _send_decision(client: Client, saga_id: str, decision: ApprovalDecisio
     return answered
 
 
-async def _query_approvals(client: Client, saga_id: str) -> ApprovalsReport | None:
+async def _query_approvals(
+    client: Client, saga_id: str, *, within: timedelta = QUERY_TIMEOUT
+) -> ApprovalsReport | None:
     """A saga's requests; None if the saga does not exist, or no worker can answer."""
     try:
         return await client.get_workflow_handle(saga_id).query(
-            "countermand.approvals", result_type=ApprovalsReport, rpc_timeout=QUERY_TIMEOUT
+            "countermand.approvals", result_type=ApprovalsReport, rpc_timeout=within
         )
     except WorkflowQueryFailedError:
         # The workflow is stuck, or is of a kind that has no approvals.

@@ -31,16 +31,16 @@ AGENTS = {
         0,
         Change(
             "agents/calls/positions.py",
-            "return level.step > starting.step or ",
-            "return level.step >= starting.step or ",
+            "return level.handles(starting)",
+            "return level.step == starting.step",
         ),
     ),
     "any equal call is a repeat": SeedMutation(
         0,
         Change(
             "agents/calls/memo.py",
-            "                return False\n        return self.counts_as_released(entry)",
-            "                return False\n        return True",
+            "return entry.was_dropped_for(site) or self.counts_as_released(entry)",
+            "return True",
         ),
     ),
     "a lost effect is committed": SeedMutation(

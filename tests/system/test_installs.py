@@ -123,7 +123,7 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals")
+CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals", "handoffs", "concurrent_runs", "right_endings")
 """The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 

@@ -45,7 +45,8 @@ def with_one_tool_node(model: Any, tools: list[Any]) -> Any:
 
 def team(desk: Desk, front: Any, hotel_duties: list[str], *, router: Any = None) -> Any:
     builder: Any = StateGraph(MessagesState).add_node("front", front).add_edge(START, "front")
-    builder.add_node("hotels", create_agent(Diligent(duties=hotel_duties), [desk.book]))
+    builder.add_node("hotels", create_agent(Diligent(duties=hotel_duties), [desk.book, handoff("taxis", [])]))
+    builder.add_conditional_edges("hotels", next_agent)
     builder.add_node("taxis", create_agent(Diligent(duties=["book:taxi"]), [desk.book]))
     if router:
         builder.add_conditional_edges("front", router)
@@ -119,11 +120,13 @@ def test_our_handoff_needs_no_reads_and_only_the_first_of_two_happens(sagas: Cou
     model = Diligent(duties=[*BOOK_AND_TRANSFER, "transfer_to_taxis"])
     front = create_agent(model, [desk.book, handoff("hotels", []), handoff("taxis", [])])
 
-    result = sagas.wrap(team(desk, front, BOOK_BOTH, router=next_agent), undeclared="refuse").invoke(GO, THREAD)
+    graph = team(desk, front, [*BOOK_BOTH, "transfer_to_taxis"], router=next_agent)
+
+    result = sagas.wrap(graph, undeclared="refuse").invoke(GO, THREAD)
 
     succeeded = [each.name for each in result["messages"] if isinstance(each, ToolMessage) and each.status != "error"]
-    assert succeeded == ["book", "transfer_to_hotels", "book"]
-    assert desk.made == desk.booked == ["flight", "hotel"]
+    assert succeeded == ["book", "transfer_to_hotels", "book", "transfer_to_taxis", "book"]
+    assert desk.made == desk.booked == ["flight", "hotel", "taxi"]
 
 
 def test_a_node_that_leaves_its_graph_drops_the_result_of_a_parallel_node(sagas: Countermand, desk: Desk) -> None:

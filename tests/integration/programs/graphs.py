@@ -134,7 +134,7 @@ class _TeamModel(_Model):
         since_start = takewhile(lambda each: each.type == "tool" or getattr(each, "tool_calls", ()), reversed(messages))
         history: list[Any] = [*since_start]
         results = [message for message in history if isinstance(message, ToolMessage)]
-        transfer = {"name": self.transfer, "args": {}, "id": f"0:{uuid.uuid4().hex}"}
+        transfer: dict[str, object] = {"name": self.transfer, "args": {}, "id": f"0:{uuid.uuid4().hex}"}
         no_turn = str(len(self.program.body))
 
         last_results = takewhile(lambda message: isinstance(message, ToolMessage), history)

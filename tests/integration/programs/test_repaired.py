@@ -46,6 +46,25 @@ def error(site: str, visit: int = 1) -> tuple[Fault]:
 ASYNC = User(is_async=True)
 
 COMMITTED = {
+    **{
+        f"a booking is in the message of a handoff: {kind}": Case(
+            agent(1, Option.HANDOFF, Option.MIXED, kind, turn(2, call(3)), turn(4, call(5, "pay")))
+        )
+        for kind in (Option.HANDOFF, Option.OWN_HANDOFF, Option.UNLISTED)
+    },
+    "a process crashes after a handoff has dropped a result": Case(
+        agent(1, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(2, call(3))),
+        User(durability="sync"),
+        (Fault(Trouble.CRASH, "before 2", visit=2),),
+    ),
+    "a call fails next to a handoff": Case(
+        entrypoint(1, Option.RETRY, agent(2, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(3, call(4)))),
+        faults=error("after 4"),
+    ),
+    "a router fails after the pivot": Case(
+        graph(1, node(2, Option.ROUTER, call(3, "mail")), node(4, call(5))), faults=error("router 2")
+    ),
+    "a second reviewer disagrees": Case(graph(1, node(2, ask(3), call(4))), User(second_reviewer="the opposite")),
     "a regenerated run asks its question again": Case(
         graph(1, node(2, ask(3)), node(4, call(5))), User(sequel="replay")
     ),

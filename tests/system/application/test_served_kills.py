@@ -90,9 +90,9 @@ async def test_every_order_that_would_have_committed_commits_after_a_kill(
 ) -> None:
     commits = ("model", "approval", "after-undeclared", "before-effect", "after-effect", "probed")
     async with held(temporal_local, tmp_path, ("undeclared", *commits, "undo")) as (first, sagas, orders):
+        waiting = [await _approvals(await sagas.client(), orders[kind, "approval"]) for kind in held_app.KINDS]
         first.kill()
-        for kind in held_app.KINDS:
-            (approval,) = await _approvals(await sagas.client(), orders[kind, "approval"])
+        for (approval,) in waiting:
             await decide_approval(await sagas.client(), approval, granted=True, by="grace")
         turns = {case: await order.turn for case, order in orders.items()}
 
