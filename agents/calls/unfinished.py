@@ -157,9 +157,10 @@ class Unfinished:
             self.rejected_handoffs = (*self.rejected_handoffs, stop)
 
     def take_rejected_handoffs(self, parent: Position, graph: str) -> list[Stop]:
-        """Remove and return the rejected handoffs of a graph that has ended."""
+        """Remove and return the rejected handoffs of a graph that has ended, without those of its subgraphs."""
         with self._lock:
-            taken = [stop for stop in self.rejected_handoffs if is_within(stop.position, parent, graph)]
+            of_same_parent = [stop for stop in self.rejected_handoffs if stop.position[:-1] == parent]
+            taken = [stop for stop in of_same_parent if stop.position[-1].graph == graph]
             self.rejected_handoffs = tuple(stop for stop in self.rejected_handoffs if stop not in taken)
             return taken
 

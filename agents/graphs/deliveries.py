@@ -56,7 +56,10 @@ class Result(NamedTuple):
 
 @dataclass(frozen=True)
 class Start:
-    """The arguments of ``invoke`` or ``stream``, and the kept results of their graph."""
+    """The arguments of ``invoke`` or ``stream``, and the kept results of their graph.
+
+    ``is_streamed`` is False for ``invoke``, which always reads the run to its end.
+    """
 
     graph: Graph
     input: object
@@ -64,6 +67,7 @@ class Start:
     context: object
     output_keys: str | Sequence[str]
     results: "KeptResults"
+    is_streamed: bool
 
 
 class Delivery:

@@ -237,8 +237,10 @@ class Run:
             await self._mark_end(None, caller)
             await self.transaction.save(pause=True)
             await self._save_recording()
-        # An interrupt that was left unanswered is raised again at once, while the answered tasks are still at work.
-        if self._joining and self.watcher.interrupt_ids - self._joining.claim.left_unanswered:
+        # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
+        # count: it is raised again at once, while the answered tasks are still at work.
+        has_new_interrupt = self._joining and self.watcher.interrupt_ids - self._joining.claim.left_unanswered
+        if has_new_interrupt and self._start.is_streamed:
             await self._release_claim(None, caller)
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:

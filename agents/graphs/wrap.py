@@ -156,6 +156,7 @@ class _Stream:
     def __init__(
         self, graph: Graph, wrapping: Wrapping, given: object, config: RunnableConfig, options: dict[str, Any]
     ) -> None:
+        self._is_streamed = "_ended" not in options
         self._ended: list[Finished] = options.pop("_ended", [])
         self._wrapping: Wrapping = options.pop("_wrapping", wrapping)
         self._graph = graph
@@ -296,7 +297,8 @@ class _Stream:
             self._make_thread_read_only()
 
         results = cast("_Wrapped", self._graph).countermand_results
-        start = Start(self._graph, self._input, self._config, self._options.get("context"), self._output_keys, results)
+        context = self._options.get("context")
+        start = Start(self._graph, self._input, self._config, context, self._output_keys, results, self._is_streamed)
         return Run(outer, options, start, owns=owns)
 
     def _join_outer_graph(self, outer: CallScope, options: TransactionOptions) -> None:

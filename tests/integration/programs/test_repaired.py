@@ -61,6 +61,10 @@ COMMITTED = {
         entrypoint(1, Option.RETRY, agent(2, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(3, call(4)))),
         faults=error("after 4"),
     ),
+    "a team is retried after a handoff was rejected": Case(
+        graph(1, graph(2, node(3, agent(4, Option.HANDOFF, Option.MIXED, Option.WITH_RETRY, turn(5, call(6)))))),
+        faults=error("after 6"),
+    ),
     "a router fails after the pivot": Case(
         graph(1, node(2, Option.ROUTER, call(3, "mail")), node(4, call(5))), faults=error("router 2")
     ),
