@@ -12,14 +12,14 @@ A call's ``skips`` are the effects that were lost, and not yet repeated, when th
 """
 
 from countermand.agents.calls.approvals import REPEAT
-from countermand.agents.calls.entries import Entry
+from countermand.agents.calls.entries import CallSite, Entry
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.positions import CALLED, Position, first_difference
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.wording import for_developer
 
 
-def check_not_duplicate(memo: CallMemo, call: Entry, *, is_strict: bool) -> None:
+def check_not_duplicate(memo: CallMemo, call: Entry, site: CallSite, *, is_strict: bool) -> None:
     """Raise ``PolicyRefused`` if a new call may duplicate an earlier effect.
 
     If the transaction ``is_strict``, a lost effect rolls it back, so a reworded call is harmless before the pivot.
@@ -28,6 +28,12 @@ def check_not_duplicate(memo: CallMemo, call: Entry, *, is_strict: bool) -> None
     if earlier:
         reason = f"no rollback would undo it, and it may repeat {earlier.shown}, which is in effect"
         advice = "code that runs again must first repeat its calls, with the same arguments"
+        raise PolicyRefused(REPEAT, for_developer(reason, advice))
+
+    equal = [effect for effect in memo.effects() if effect.tool == call.tool and effect.args == call.args]
+    if any(effect.is_hidden_from(site) for effect in equal):
+        reason = "an agent has already made this call, and its handoff has not passed on the result"
+        advice = "put the agent's messages into the handoff's update, or give each call an argument of its own"
         raise PolicyRefused(REPEAT, for_developer(reason, advice))
 
     if _was_made_for_same_job(memo, call):

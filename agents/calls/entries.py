@@ -19,16 +19,25 @@ use those again without making the call. ``memo.py`` has an example.
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
 
+from langchain_core.messages import ToolMessage
 from pydantic import BaseModel, Field
 
 from countermand.agents.calls.approvals import Answer, Edit, Question, Verdict
-from countermand.agents.calls.positions import HANDLER, Position, first_difference, is_from_step, without_numbers
+from countermand.agents.calls.positions import (
+    HANDLER,
+    Position,
+    are_parallel,
+    first_difference,
+    is_from_step,
+    is_within,
+    without_numbers,
+)
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Text
@@ -52,6 +61,7 @@ class CallSite:
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
         job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
         injected: The digests of the arguments that the calling code has injected.
+        messages: The messages of its graph's state.
     """
 
     position: Position
@@ -59,6 +69,7 @@ class CallSite:
     only_call: bool = False
     job: str = ""
     injected: dict[str, str] = field(default_factory=dict[str, str])
+    messages: Sequence[object] = ()
 
 
 class Entry(BaseModel):
@@ -89,8 +100,8 @@ class Entry(BaseModel):
         by_namesake: The tool is not the one that its name stands for in the graph or the application.
         locks: The call takes a lock, or may.
         released: The graph no longer has the call's result, and has to make the call again.
-        dropped: The graph has dropped the result without any failure, as a handoff does. A model may repeat the call.
-            Unless the call is also ``released``, a model has read the result, and it need not be repeated.
+        dropped: The call is released although nothing has failed, as by a handoff in the same message.
+        missing_in: The graph of agents whose state lacks the result of this model's call, because of a handoff.
         superseded: The call does not count at the run's end: it is a read, ``once_per`` has found it done before, or
             it was refused and then tried again.
         excused: A refusal of the call rolls nothing back, by the ``rollback`` option of the code that made it.
@@ -126,6 +137,7 @@ class Entry(BaseModel):
     status: Status = Status.NO_EFFECT
     released: bool = False
     dropped: bool = False
+    missing_in: tuple[Position, str] | None = None
     superseded: bool = False
     excused: bool = False
     committed_in: str = ""
@@ -162,11 +174,17 @@ class Entry(BaseModel):
         """Whether this call was made with other injected arguments, as for another passenger."""
         return any(self.state.get(name, value) != value for name, value in site.injected.items())
 
-    def was_dropped_for(self, site: CallSite) -> bool:
-        """Whether a handoff has kept the result from a model that has the same instructions, in the same run."""
-        if not (self.dropped and site.job):
+    def is_hidden_from(self, site: CallSite) -> bool:
+        """Whether a handoff has kept the result from the model that makes a later call, in the same graph of agents."""
+        if self.missing_in is None or not site.by_model or self.has_other_injected(site):
             return False
-        return site.job == self.job and site.position[0].graph == self.position[0].graph
+        parent, graph = self.missing_in
+        # An agent's tasks are two levels below ``parent``. Deeper ones belong to subagents, which have their own jobs.
+        is_same_team = is_within(site.position, parent, graph) and len(site.position) <= len(parent) + 2
+        if not is_same_team or site.position == self.position or are_parallel(site.position, self.position):
+            return False
+        results = [message for message in site.messages if isinstance(message, ToolMessage)]
+        return not any(result.tool_call_id in self.call_ids for result in results)
 
     def differences(self, other: "Entry") -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""

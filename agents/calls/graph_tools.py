@@ -7,7 +7,7 @@ a guess, and it can only stop a run.
 ``namesakes`` is the process's record of all declared tools by their names, including the names of earlier releases.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import cast
 
 from langchain_core.tools import BaseTool
@@ -26,18 +26,19 @@ HANDOFF_DESTINATION = "__handoff_destination"
 """The entry of a tool's metadata by which ``langgraph-swarm``, ``langgraph-supervisor`` and ``handoff`` mark theirs."""
 
 
-def tools_in(graph: Graph) -> Iterator[BaseTool]:
-    """The tools in the ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
+def tool_nodes_in(graph: Graph) -> Iterator[ToolNode]:
+    """The ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
     for node in graph.nodes.values():
         if isinstance(node.bound, ToolNode):
-            yield from node.bound.tools_by_name.values()
+            yield node.bound
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
-                yield from tools_in(cast("Graph", subgraph))
+                yield from tool_nodes_in(cast("Graph", subgraph))
 
 
-def handoffs_among(tools: Iterable[BaseTool]) -> set[str]:
-    """The names of the tools that are marked as handoffs."""
+def handoffs_in(graph: Graph) -> set[str]:
+    """The names of a graph's tools that are marked as handoffs."""
+    tools = [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
     return {tool.name for tool in tools if HANDOFF_DESTINATION in (tool.metadata or {})}
 
 
@@ -47,7 +48,7 @@ class GraphTools:
     def __init__(self, of_application: KnownTools) -> None:
         self._of_application = of_application
         self._own: Mapping[str, BaseTool] = {}
-        self._in_tool_nodes: dict[str, BaseTool] = {}
+        self._tool_nodes: dict[str, ToolNode] = {}
         self._handoffs: set[str] = set()
 
     def use(self, graph: Graph) -> None:
@@ -57,8 +58,8 @@ class GraphTools:
             if isinstance(node.bound, ToolNode):
                 own.update(node.bound.tools_by_name)
         self._own = own
-        self._in_tool_nodes.update({tool.name: tool for tool in tools_in(graph)})
-        self._handoffs.update(handoffs_among(self._in_tool_nodes.values()))
+        self._tool_nodes.update({name: node for node in tool_nodes_in(graph) for name in node.tools_by_name})
+        self._handoffs.update(handoffs_in(graph))
 
     def tool_started(self, name: str, metadata: Mapping[str, object]) -> None:
         """Recognize a handoff of a subagent that the graph does not show."""
@@ -69,9 +70,9 @@ class GraphTools:
         """Whether a name is that of a tool which is marked as a handoff."""
         return name in self._handoffs
 
-    def in_tool_node(self, name: str) -> BaseTool | None:
-        """The tool with a name in a ``ToolNode`` of the graph or of its subgraphs."""
-        return self._in_tool_nodes.get(name)
+    def tool_node_of(self, name: str) -> ToolNode | None:
+        """The ``ToolNode`` with a tool of this name, in the graph or in one of its subgraphs."""
+        return self._tool_nodes.get(name)
 
     @property
     def has_tool_node(self) -> bool:

@@ -31,6 +31,7 @@ from langgraph.channels import LastValue
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.pregel._call import get_runnable_for_task
 from langgraph.runtime import Runtime
@@ -166,6 +167,12 @@ def with_first_write(command: "Command[Any]", graph: Graph, channel: str, value:
 def is_for_unknown_tool(answer: ToolMessage) -> bool:
     """Whether a ``ToolNode`` has answered a call by saying that it has no such tool."""
     return answer.status == "error" and f"{answer.name} is not a valid tool" in answer.text
+
+
+def answers_invalid_calls(node: ToolNode) -> bool:
+    """Whether a ``ToolNode`` is known to give the text of a ``ValidationError`` to its model, and not to raise it."""
+    default = inspect.signature(ToolNode).parameters["handle_tool_errors"].default
+    return getattr(node, "_handle_tool_errors", None) in (True, default)
 
 
 def awaited_nodes(saved: CheckpointTuple) -> set[str]:

@@ -385,15 +385,17 @@ class CallMemo:
             for entry in self.entries:
                 entry.drop_holders(lambda holder: is_within(holder, parent, graph))
 
-    def result_dropped(self, entry: Entry, *, was_read: bool) -> None:
-        """Record that the graph no longer has a call's result, although nothing has failed. A repeat gets that result.
-
-        Unless a model has read the result, nothing in the run knows of the effect, and the call has to be repeated.
-        """
+    def result_dropped(self, entry: Entry) -> None:
+        """Release a call whose result nothing in the run has read, although nothing has failed."""
         with self._lock:
             entry.dropped = True
-            if not was_read:
-                entry.abandon()
+            entry.abandon()
+            self._unsent_drops.add(entry.identity)
+
+    def result_not_passed_on(self, entry: Entry, agent: Position) -> None:
+        """Record that the agent at a position has handed off without a call's result. A repeat gets that result."""
+        with self._lock:
+            entry.missing_in = (agent[:-1], agent[-1].graph)
             self._unsent_drops.add(entry.identity)
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
@@ -532,7 +534,9 @@ class CallMemo:
         awaits_approval = entry.question is not None and not entry.done
         if entry.has_other_injected(site) and not (entry.committed_in or awaits_approval):
             return False
-        return entry.was_dropped_for(site) or self.counts_as_released(entry)
+        # With other instructions, the model may mean a second effect. ``duplicates.py`` refuses that call.
+        is_unaware_repeat = entry.is_hidden_from(site) and site.job == entry.job
+        return is_unaware_repeat or self.counts_as_released(entry)
 
     def _belongs_to_parallel_task(self, entry: Entry, position: Position) -> bool:
         """Whether another branch may still come back for a call: two branches that each book a seat want two seats."""
@@ -716,8 +720,8 @@ class CallMemo:
             refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
             lost = [entry.identity for entry in self.lost_effects()]
             unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
-            dropped = [entry.identity for entry in self.entries if entry.dropped]
-            return self.decision.model_copy(), refused, lost, dropped, unfinished
+            not_passed_on = [entry.identity for entry in self.entries if entry.missing_in]
+            return self.decision.model_copy(), refused, lost, not_passed_on, unfinished
 
     def calls_within(self, parent: Position, graph: str) -> list[Entry]:
         """The calls of the graph with this name that the task at ``parent`` runs."""

@@ -125,6 +125,7 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
             job=task.job() if self._by_model and is_in_subgraph else "",
             injected=injected_by_caller(invocation),
+            messages=task.messages,
         )
         self._entry = transaction.memo.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # Only ``_describe`` sets ``shown``, so a new entry has none.
@@ -399,7 +400,7 @@ class StepCall:
         if entry.pivots:
             self._check_pivot()
         if not self._is_read:
-            check_not_duplicate(transaction.memo, entry, is_strict=transaction.options.is_strict)
+            check_not_duplicate(transaction.memo, entry, self._site, is_strict=transaction.options.is_strict)
 
     async def _request(self, args: JsonObject, *, stalled: timedelta) -> CallRequest:
         """Build the call's next request, with a person's last answer to its approval, if there is one."""

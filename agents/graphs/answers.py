@@ -126,6 +126,8 @@ class AnswerClaim:
         self._thread = thread
         self._owner = uuid.uuid4().hex
         self._number = 0
+        # A breakpoint has no interrupt, so its answer gets an id that is derived from its checkpoint.
+        self._breakpoint_id = ""
         # The input's answers, by interrupt id, and the ids of those that another run has given before.
         self._answers: dict[str, object] = {}
         self._duplicates: set[str] = set()
@@ -152,7 +154,7 @@ class AnswerClaim:
 
         pending = {interrupt.id for interrupt in origin.interrupts}
         self.left_unanswered = pending - self._answers.keys()
-        is_late = pending.isdisjoint(self._answers)
+        is_late = self._answers.keys().isdisjoint({*pending, _id_of_breakpoint(origin)})
         log = await self._find_log(origin, caller) if is_late else _AnswerLog.of(origin.writes)
         digests = await caller.call(self._digests, None)
         self._check_against(log, digests)
@@ -167,7 +169,7 @@ class AnswerClaim:
             await self._write_claim(origin, digests, caller)
         return None
 
-    async def release(self, caller: Caller, *, raised: Collection[str], used: bool, failed: bool) -> None:
+    async def release(self, caller: Caller, *, raised: Collection[str], used: bool, failed: bool, paused: bool) -> None:
         """Let other runs resume the checkpoint.
 
         Args:
@@ -175,11 +177,15 @@ class AnswerClaim:
             raised: The ids of the interrupts that the run has raised. One id may be asked again, as after "maybe".
             used: False if the input was rejected, so that its interrupts still need answers.
             failed: Whether the run has ended with an error.
+            paused: Whether it waits to be resumed again.
         """
         # A run without answers takes the place of the last claim's run only by continuing its work.
         if not self.checkpoint or not (used or self._answers):
             return
         reopened = set(raised)
+        if self._breakpoint_id and (paused or failed):
+            # The breakpoints of a subgraph share one checkpoint of the outermost graph.
+            reopened.add(self._breakpoint_id)
         if not used:
             reopened.update(self._answers.keys() - self._duplicates)
         record = _ReleaseRecord(number=self._number, reopened=tuple(reopened), failed=failed)
@@ -202,15 +208,15 @@ class AnswerClaim:
         if origin.interrupts:
             return {origin.interrupts[0].id: answer} if len(origin.interrupts) == 1 else {}
 
-        # Nothing is pending. Either the answer comes too late, or it only continues the run, as after a breakpoint.
+        # Nothing is pending. Either the answer comes too late, or it continues the run after a breakpoint.
         logs = await self._logs(origin, caller)
-        if not logs:
-            return {}
-        log = logs[0]
         names_answered_checkpoint = origin.is_named and origin.listed
-        if log.open_claim or origin.is_final or names_answered_checkpoint:
-            return dict.fromkeys(log.claims[-1].answers, answer)
-        return {}
+        if logs and (logs[0].open_claim or origin.is_final or names_answered_checkpoint):
+            return dict.fromkeys(logs[0].claims[-1].answers, answer)
+        if origin.is_final:
+            return {}
+        self._breakpoint_id = _id_of_breakpoint(origin)
+        return {self._breakpoint_id: answer}
 
     def _inherit_last_claim(self, origin: Origin) -> None:
         """Let a run without answers release the last claim, as ``invoke(None)`` must after that run has crashed."""
@@ -299,3 +305,8 @@ class AnswerClaim:
         saver = self._thread.saver
         at = replace(self._thread, checkpoint_id=checkpoint_id).config
         await caller.call(saver.put_writes, saver.aput_writes, at, [(channel, record.model_dump_json())], str(task_id))
+
+
+def _id_of_breakpoint(origin: Origin) -> str:
+    """An id in the form of an interrupt's, which LangGraph gives to no task."""
+    return uuid.uuid5(uuid.NAMESPACE_OID, origin.checkpoint_id).hex

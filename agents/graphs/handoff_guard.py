@@ -27,6 +27,7 @@ from langgraph.errors import ParentCommand
 from langgraph.types import Command, Send
 from pydantic import BaseModel
 
+from countermand.agents.calls.langgraph_internals import answers_invalid_calls
 from countermand.agents.calls.positions import CALLED, Position, is_below
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.siblings import Place, Sibling
@@ -82,9 +83,11 @@ class HandoffGuard:
     def review(self, scope: CallScope, task: Task, speaker: Speaker, place: Place, output: object) -> str:
         """Return the error for one of several calls of a message, if it is a handoff that must not take place."""
         call = place.call
-        is_in_tool_node = task.only_call or self._tools.in_tool_node(call.name)
+        node = self._tools.tool_node_of(call.name)
+        # Of an agent that the graph does not show, only the form of its task reveals the ``ToolNode``.
+        can_get_error = answers_invalid_calls(node) if node else bool(task.only_call)
         is_harmless = not call.has_effect if call.tool else scope.counts_as_read(call.name)
-        error = self._conflict_of(place, output) if is_in_tool_node and is_harmless else ""
+        error = self._conflict_of(place, output) if can_get_error and is_harmless else ""
         if error:
             reason = f"the agent's call of {call.name} had to be repeated on its own, and the agent ended without that"
             self._memo.unfinished.handoff_rejected(Stop(agent=speaker.agent, position=speaker.position, reason=reason))
@@ -110,8 +113,8 @@ class HandoffGuard:
         return "" if place.call is handoffs[0] else _ONLY_ONE
 
     def _returns_directly(self, call: Sibling) -> bool:
-        tool = self._tools.in_tool_node(call.name)
-        return tool is not None and tool.return_direct
+        node = self._tools.tool_node_of(call.name)
+        return node is not None and node.tools_by_name[call.name].return_direct
 
     def graph_returned(self, graph: GraphRun) -> None:
         """Count an agent as stopped early if it has ended without repeating a rejected handoff."""
@@ -132,7 +135,7 @@ class HandoffGuard:
     def graph_left(self, graph: GraphRun, signal: ParentCommand) -> None:
         """Account for a graph that a command has ended. Of several commands, LangGraph delivers an arbitrary one."""
         self._delivered.add(signal)
-        self._memo.unfinished.take_rejected_handoffs(graph.parent, graph.name)
+        rejected = self._memo.unfinished.take_rejected_handoffs(graph.parent, graph.name)
         handoffs = self._by_graph.pop((graph.parent, graph.name), _GraphHandoffs())
         exits = sorted(handoffs.exits, key=lambda each: each.speaker.position)
         if not exits:
@@ -149,26 +152,30 @@ class HandoffGuard:
         delivered = signal.args[0]
         has_dropped_task = any(each.command.goto != delivered.goto for each in exits if each not in senders)
         has_dropped_call = any(_nodes(command) - _nodes(delivered) for command in handoffs.commands.values())
-        if has_dropped_task or has_dropped_call:
+        has_dropped_error = any(stop.position[-1].step == graph.step for stop in rejected)
+        if has_dropped_task or has_dropped_call or has_dropped_error:
             self._endings.stop(exits[0].speaker, "the agent made several handoffs at once, of which only one happened")
         self._note_dropped_results(graph, handoffs, senders)
 
     def _note_dropped_results(self, graph: GraphRun, handoffs: _GraphHandoffs, senders: list[_GraphExit]) -> None:
         """Tell the memo which of a graph's results don't reach its parent with the commands of the ``senders``."""
-        passed_on = {call_id for each in senders for call_id in _answered_calls(each.command)}
+        in_parent = set(_answered_calls([each.command.update for each in senders]))
+        # A ``Send`` gives its messages only to the next agent.
+        passed_on = in_parent.union(_answered_calls([each.command.goto for each in senders]))
         # A node that gets a result and then builds a command passes on what it wants to. A tool's command can't.
         has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
         depth = len(graph.parent)
         for entry in self._memo.calls_within(graph.parent, graph.name):
-            if not entry.done or entry.superseded or passed_on.intersection(entry.call_ids):
+            if not entry.done or entry.superseded or in_parent.intersection(entry.call_ids):
                 continue
-            is_from_last_superstep = entry.position[depth].step == graph.step
-            is_senders_call = any(is_below(entry.position, each.speaker.position) for each in senders)
             is_models_call = bool(entry.call_ids) and len(entry.position) == depth + 1
-            if is_from_last_superstep and (has_dropped_siblings or not is_senders_call):
-                self._memo.result_dropped(entry, was_read=False)
-            elif is_models_call:
-                self._memo.result_dropped(entry, was_read=True)
+            if is_models_call:
+                self._memo.result_not_passed_on(entry, graph.parent)
+
+            is_unread = entry.position[depth].step == graph.step and passed_on.isdisjoint(entry.call_ids)
+            is_senders_call = any(is_below(entry.position, each.speaker.position) for each in senders)
+            if is_unread and (has_dropped_siblings or not is_senders_call):
+                self._memo.result_dropped(entry)
 
 
 def is_handoff_back(message: ToolMessage) -> bool:
@@ -195,14 +202,12 @@ def _only_sends(command: "Command[Any]") -> bool:
 
 
 def _answered_calls(value: object) -> Iterator[str]:
-    """The ids of the calls whose results are in a command, under whichever key its graph keeps its messages."""
+    """The ids of the calls whose results are in an update or a ``Send``, under whichever key."""
     match value:
         case ToolMessage(tool_call_id=call_id) | {"tool_call_id": str(call_id)}:
             yield call_id
         case BaseMessage():
             pass
-        case Command():
-            yield from _answered_calls([value.update, value.goto])
         case Send():
             yield from _answered_calls(value.arg)
         case Mapping() | BaseModel():

@@ -239,8 +239,9 @@ class Run:
             await self._save_recording()
         # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
         # count: it is raised again at once, while the answered tasks are still at work.
-        has_new_interrupt = self._joining and self.watcher.interrupt_ids - self._joining.claim.left_unanswered
-        if has_new_interrupt and self._start.is_streamed:
+        unanswered = self._joining.claim.left_unanswered if self._joining else set[str]()
+        is_new_pause = not unanswered or self.watcher.interrupt_ids - unanswered
+        if is_new_pause and self._start.is_streamed:
             await self._release_claim(None, caller)
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
@@ -265,7 +266,9 @@ class Run:
         # A graph returns its interrupts. If it raises an error that only pauses it, an answer did not fit its schema.
         was_used = self.watcher.has_begun and not is_pause(error)
         has_failed = bool(error or self.transaction.state.failure) or self.transaction.memo.decision.is_rollback
-        await self._joining.claim.release(caller, raised=self.watcher.interrupt_ids, used=was_used, failed=has_failed)
+        await self._joining.claim.release(
+            caller, raised=self.watcher.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
+        )
 
     async def _end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         transaction = self.transaction

@@ -39,7 +39,7 @@ AGENTS = {
         0,
         Change(
             "agents/calls/memo.py",
-            "return entry.was_dropped_for(site) or self.counts_as_released(entry)",
+            "return is_unaware_repeat or self.counts_as_released(entry)",
             "return True",
         ),
     ),

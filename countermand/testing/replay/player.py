@@ -27,7 +27,7 @@ from langgraph.pregel import Pregel
 from pydantic import JsonValue
 from typing_extensions import override
 
-from countermand.agents.calls.graph_tools import tools_in
+from countermand.agents.calls.graph_tools import tool_nodes_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.positions import Position
 from countermand.agents.calls.recorder import Recorder, ToolCall, for_recording, results_of
@@ -292,7 +292,7 @@ def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:
         if isinstance(value, ToolNode):
             yield from _undeclared_tools_in(value.tools_by_name.values())
         elif isinstance(value, Pregel):
-            yield from _undeclared_tools_in(tools_in(cast("Graph", value)))
+            yield from _undeclared_tools_in(tool_nodes_in(cast("Graph", value)))
         elif isinstance(value, BaseTool) and not isinstance(value, SagaTool):
             yield value
 

@@ -10,7 +10,7 @@ from langchain_core.tools import BaseTool
 from langgraph.store.memory import InMemoryStore
 
 from countermand.agents.calls.caller import blocking
-from countermand.agents.calls.graph_tools import handoffs_among, tools_in
+from countermand.agents.calls.graph_tools import handoffs_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
 from countermand.agents.serving.state import takes_turn_context
@@ -124,7 +124,7 @@ class Replay:
                 stack.enter_context(self._answers.answering())
 
             reads = cast("Wrapping", wrapping_of(loaded)).options.reads
-            real_tools = self._options.real_tools(self._bundle, reads, handoffs_among(tools_in(loaded)))
+            real_tools = self._options.real_tools(self._bundle, reads, handoffs_in(loaded))
             player = Player(self._bundle, self._answers.replacements, real_tools)
             stack.enter_context(player.standing_in(loaded, self._options.tools))
 

@@ -74,6 +74,7 @@ class Review:
         return Command(resume={self._question.id: action} if by_id else action)
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("reserves", [True, False])
 def test_of_answers_at_the_same_moment_one_wins(sagas: Countermand, desk: Desk, reserves: bool) -> None:
     actions = ["ship", "refund"] * 6
@@ -113,6 +114,28 @@ def test_later_answers_get_the_first_outcome_or_a_conflict(
             review.graph.invoke(other, config)
         assert review.graph.invoke(same, config) == first.result()
     assert desk.made == desk.booked == booked
+
+
+def test_each_breakpoint_takes_one_answer(sagas: Countermand, desk: Desk, hold: Hold) -> None:
+    def act(state: Any) -> None:
+        hold()
+        desk.book(state["messages"][-1].text)
+
+    def answer(action: str) -> Any:
+        return Command(resume=True, update={"messages": [action]})
+
+    graph = sagas.wrap(chain(act, act).builder.compile(InMemorySaver(), interrupt_before="*"), progress=True)
+    graph.invoke(GO, THREAD)
+    first = hold.start(graph, answer("reserve"))
+
+    with pytest.raises(AnswerConflict):
+        graph.invoke(answer("refund"), THREAD)
+    assert hold.run_behind(graph, answer("reserve")) == first.result()
+    graph.invoke(answer("ship"), THREAD)
+    with pytest.raises(AnswerConflict):
+        graph.invoke(answer("refund"), THREAD)
+
+    assert desk.made == desk.booked == ["reserve", "ship"]
 
 
 def test_an_answer_to_the_interrupt_of_an_earlier_message_is_rejected(sagas: Countermand, desk: Desk) -> None:
@@ -168,6 +191,7 @@ def test_a_run_whose_saga_was_taken_over_makes_no_call_and_ends_nothing(
     assert desk.cancelled == []
 
 
+@pytest.mark.real_temporal
 @pytest.mark.parametrize("held_in_call", [True, False])
 def test_new_input_waits_for_a_run_that_has_reached_its_pivot(
     sagas: Countermand, desk: Desk, hold: Hold, held_in_call: bool

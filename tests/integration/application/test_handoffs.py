@@ -18,26 +18,26 @@ from langgraph.types import Command
 from countermand import Countermand, SagaRolledBack, SagaState
 from countermand.agents import handoff, next_agent
 from tests.support.models.agency import Diligent
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 BOOK_AND_TRANSFER = ["book:flight", "transfer_to_hotels"]
 BOOK_BOTH = ["book:flight", "book:hotel"]
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
 
 
-def by_command(agent: str, *, passes_history: bool = True) -> BaseTool:
+def by_command(agent: str, *, passes_history: bool = True, briefing: tuple[str, ...] = ()) -> BaseTool:
     @tool(f"transfer_to_{agent}", description="Hand over.")
     def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
         messages = runtime.state["messages"] if passes_history else runtime.state["messages"][-1:]
         done = ToolMessage("Transferred.", tool_call_id=runtime.tool_call_id)
-        return Command(graph=Command.PARENT, goto=agent, update={"messages": [*messages, done]})
+        return Command(graph=Command.PARENT, goto=agent, update={"messages": [*messages, done, *briefing]})
 
     return transfer
 
 
-def with_one_tool_node(model: Any, tools: list[Any]) -> Any:
+def with_one_tool_node(model: Any, tools: list[Any], **options: Any) -> Any:
     """An agent in which one task makes all calls of a message."""
-    builder: Any = StateGraph(MessagesState).add_node("tools", ToolNode(tools))
+    builder: Any = StateGraph(MessagesState).add_node("tools", ToolNode(tools, **options))
     builder.add_node("model", lambda state: {"messages": [model.invoke(state["messages"])]})
     builder.add_edge(START, "model").add_conditional_edges("model", tools_condition)
     return builder.add_edge("tools", "model").compile()
@@ -95,6 +95,38 @@ def test_a_handoff_may_leave_out_a_result_that_the_model_has_read(
     assert desk.made == desk.booked == ["flight", "hotel"]
 
 
+def test_a_repeat_under_other_instructions_is_refused(sagas: Countermand, desk: Desk) -> None:
+    transfer = by_command("hotels", passes_history=False, briefing=("Finish the trip.",))
+    front = create_agent(Diligent(duties=BOOK_AND_TRANSFER, one_at_a_time=True), [desk.book, transfer])
+    builder: Any = StateGraph(MessagesState).add_node("front", front).add_edge(START, "front")
+
+    with pytest.raises(SagaRolledBack, match="has not passed on the result"):
+        sagas.wrap(builder.add_node("hotels", desk.agent("book:flight")).compile()).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["flight"], [])
+
+
+def test_each_run_of_a_team_makes_its_own_calls(sagas: Countermand, desk: Desk) -> None:
+    model = Diligent(duties=BOOK_AND_TRANSFER, one_at_a_time=True)
+    agents = team(desk, create_agent(model, [desk.book, by_command("hotels", passes_history=False)]), [])
+
+    def serve_passenger(_state: object) -> None:
+        agents.invoke(GO)
+
+    sagas.wrap(chain(serve_passenger, serve_passenger)).invoke(GO)
+
+    assert desk.booked == ["flight", "flight"]
+
+
+def test_a_tool_node_that_would_raise_the_error_hands_off(sagas: Countermand, desk: Desk) -> None:
+    tools = [desk.book, by_command("hotels")]
+    front = with_one_tool_node(Diligent(duties=BOOK_AND_TRANSFER), tools, handle_tool_errors=False)
+
+    sagas.wrap(team(desk, front, BOOK_BOTH), reads=["transfer_to_*"]).invoke(GO, THREAD)
+
+    assert desk.made == desk.booked == ["flight", "hotel"]
+
+
 def test_an_agent_that_hands_off_may_have_a_router(sagas: Countermand, desk: Desk) -> None:
     front = create_agent(Diligent(duties=BOOK_AND_TRANSFER, one_at_a_time=True), [desk.book, by_command("hotels")])
 
@@ -104,14 +136,16 @@ def test_an_agent_that_hands_off_may_have_a_router(sagas: Countermand, desk: Des
 
 
 @pytest.mark.parametrize("make_agent", [create_agent, with_one_tool_node])
+@pytest.mark.parametrize("reads", [[], ["transfer_to_cabs"]])
 def test_a_run_does_not_commit_if_one_of_two_handoffs_is_dropped(
-    sagas: Countermand, desk: Desk, make_agent: Any
+    sagas: Countermand, desk: Desk, make_agent: Any, reads: list[str]
 ) -> None:
-    model = Diligent(duties=["transfer_to_hotels", "transfer_to_taxis"])
-    front = make_agent(model, [by_command("hotels"), by_command("taxis")])
+    model = Diligent(duties=["transfer_to_hotels", "transfer_to_cabs"])
+    to_cabs = by_command("taxis").model_copy(update={"name": "transfer_to_cabs"})
+    front = make_agent(model, [by_command("hotels"), to_cabs])
 
     with pytest.raises(SagaRolledBack, match="several handoffs"):
-        sagas.wrap(team(desk, front, ["book:hotel"])).invoke(GO, THREAD)
+        sagas.wrap(team(desk, front, ["book:hotel"]), reads=reads).invoke(GO, THREAD)
 
     assert (len(desk.made), desk.booked) == (1, [])
 

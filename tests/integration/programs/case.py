@@ -89,6 +89,8 @@ class Option(StrEnum):
     """A team's handoff tool is not listed in ``reads``."""
     MIXED = auto()
     """A team's handoff is in the same message as the calls of its turn."""
+    FORGETS = auto()
+    """A team's first handoff passes on only its own two messages, so the next agent repeats the turn's calls."""
     INJECTED = auto()
     """What varies in a call of ``hold`` is an injected argument, so that the calls of a ``Send`` look equal."""
     ROUTER = auto()

@@ -94,7 +94,11 @@ def _with_handoffs(case: Case, draw: Random) -> Case:
     options += draw.choice(([], [Option.OWN_HANDOFF], [] if case.user.is_served else [Option.UNLISTED]))
     if draw.random() < 0.75:
         options.append(Option.MIXED)
-    return replace(case, program=_with_options(case.program, lambda part: part.kind is Kind.AGENT, *options))
+    program = _with_options(case.program, lambda part: part.kind is Kind.AGENT, *options)
+    # The call of an undeclared tool has no recorded result, so its repeat would be new work.
+    if case.user.choice % 2 and not program.has(Kind.DELEGATE):
+        program = _with_options(program, lambda part: part.kind is Kind.AGENT, Option.FORGETS)
+    return replace(case, program=program)
 
 
 def _with_injected(case: Case, draw: Random) -> Case:

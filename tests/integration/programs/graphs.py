@@ -170,7 +170,11 @@ def _transfer_to(colleague: str, team: Part) -> BaseTool:
 
     def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
         done = ToolMessage("Transferred.", name=name, tool_call_id=runtime.tool_call_id)
-        return Command(graph=Command.PARENT, goto=colleague, update={"messages": [*runtime.state["messages"], done]})
+        messages = runtime.state["messages"]
+        is_first = not any(isinstance(each, ToolMessage) and each.text == done.text for each in messages)
+        if Option.FORGETS in team.options and is_first:
+            messages = messages[-1:]
+        return Command(graph=Command.PARENT, goto=colleague, update={"messages": [*messages, done]})
 
     return StructuredTool.from_function(transfer, name=name, description="Hand over.")
 

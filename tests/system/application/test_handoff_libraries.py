@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from langgraph_supervisor import create_supervisor
@@ -16,7 +17,7 @@ from temporalio.client import Client
 
 from countermand import Countermand, SagaRolledBack, SagaState
 from tests.support.models.agency import Diligent
-from tests.support.own_graphs import GO, NO_REDIS, THREAD, Desk, Scripted, settings_for
+from tests.support.own_graphs import GO, NO_REDIS, THREAD, Desk, Scripted, asks, says, settings_for
 
 # The supervisor is built with ``create_react_agent``.
 pytestmark = pytest.mark.filterwarnings("ignore::langgraph.warnings.LangGraphDeprecationWarning")
@@ -51,7 +52,15 @@ def supervisor_of_two(desk: Desk) -> Any:
     return create_supervisor(members, model=model, parallel_tool_calls=True)
 
 
-TEAMS = [swarm, supervisor_that_books, supervisor_of_two]
+def supervisor_that_forgets(desk: Desk) -> Any:
+    """Parallel handoffs leave the supervisor's own messages out of the state, so it books again."""
+    handoffs = [call for name in ("front", "back") for call in asks(f"transfer_to_{name}").tool_calls]
+    model = says(asks("book", what="flight"), AIMessage("", tool_calls=handoffs), asks("book", what="flight"), "Done.")
+    members = [member("front", []), member("back", [desk.book], "book:hotel")]
+    return create_supervisor(members, model=model, tools=[desk.book], parallel_tool_calls=True)
+
+
+TEAMS = [swarm, supervisor_that_books, supervisor_of_two, supervisor_that_forgets]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
