@@ -12,9 +12,9 @@ A run is *tainted* once it has read text that a third party may have written (``
 
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import NoReturn, Self
+from typing import NoReturn
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
@@ -70,7 +70,8 @@ class _Call:
         return result
 
 
-@dataclass(frozen=True, eq=False)
+# Not a dataclass: a scope is in the run's config, and LangChain serializes that for each tool with a ``ToolRuntime``.
+# Pydantic would walk all tasks with their messages, and panic if a parallel task started meanwhile.
 class CallScope:
     """The surroundings of a tool call: a ``transaction()`` block or a run of a wrapped graph, possibly nested.
 
@@ -82,21 +83,26 @@ class CallScope:
         outer: The scopes around this one, innermost first.
     """
 
-    transaction: Transaction
-    options: TransactionOptions = field(default_factory=TransactionOptions)
-    block: Task = field(default_factory=Task)
-    tasks: Mapping[str, Task] = field(default_factory=dict[str, Task])
-    outer: Sequence["CallScope"] = ()
+    def __init__(self, transaction: Transaction, options: TransactionOptions) -> None:
+        self.transaction = transaction
+        self.options = options
+        self.block = Task()
+        self.tasks: Mapping[str, Task] = {}
+        self.outer: Sequence[CallScope] = ()
 
     @property
     def may_continue(self) -> bool:
         """Whether a refusal rolls nothing back, by the ``rollback`` of this scope or of one around it."""
         return any(not scope.options.is_strict for scope in (self, *self.outer))
 
-    def nested(self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None) -> Self:
+    def nested(self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None) -> "CallScope":
         """A scope within this one. Raises ``CountermandError`` if its options don't fit the saga."""
         self.transaction.join(options)
-        return replace(self, options=options, tasks=self.tasks if tasks is None else tasks, outer=(self, *self.outer))
+        inner = CallScope(self.transaction, options)
+        inner.block = self.block
+        inner.tasks = self.tasks if tasks is None else tasks
+        inner.outer = (self, *self.outer)
+        return inner
 
     def task(self, config: RunnableConfig | None = None) -> Task | None:
         """The task of the calling code, or else of a config. Code outside any graph has the task ``block``.

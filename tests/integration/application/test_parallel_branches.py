@@ -9,11 +9,14 @@ from typing import Annotated, Any
 
 import pytest
 from langchain_core.tools import InjectedToolArg, ToolException, tool
+from langgraph.config import get_config
 from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import RetryPolicy, Send
+from pydantic import TypeAdapter
 
 from countermand import Countermand, SagaRolledBack, compensable
+from countermand.tools.langchain.saga_tool import SCOPE
 from tests.support.own_graphs import GO, Desk, chain
 
 AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)
@@ -104,3 +107,13 @@ def test_a_call_with_another_injected_argument_does_not_replace_a_refused_one(sa
         sagas.wrap(chain(node)).invoke(GO)
 
     assert (desk.made, desk.booked) == (["seat"], [])
+
+
+def test_serializing_a_config_does_not_walk_the_tasks_that_other_branches_change(sagas: Countermand) -> None:
+    """LangChain dumps the config of each tool that takes a ``ToolRuntime``."""
+
+    def node(_state: object) -> None:
+        scope = get_config().get("configurable", {})[SCOPE]
+        assert TypeAdapter[Any](Any).dump_python(scope) is scope
+
+    sagas.wrap(chain(node)).invoke(GO)
