@@ -372,14 +372,15 @@ def claim_order(entry: Entry, site: CallSite) -> tuple[bool, ...]:
     """The sort key of the equal calls that a task could claim. The task takes the lowest.
 
     A call with other injected arguments comes last. Before it comes a refused call, since claiming that would make a
-    new effect while another one is lost. Of the rest, the task prefers its own call, and then the call that it made
-    under other child numbers in an earlier attempt.
+    new effect while another one is lost. Of the rest, the task prefers a call that a handoff has hidden from it, then
+    its own call, and then the call that it made under other child numbers in an earlier attempt.
     """
     position = site.position
     was_refused = bool(entry.refusal) and not entry.done
+    is_not_hidden = not entry.is_hidden_from(site)
     is_at_other_position = entry.position != position
     is_of_other_task = without_numbers(entry.position) != without_numbers(position)
-    return entry.has_other_injected(site), was_refused, is_at_other_position, is_of_other_task
+    return entry.has_other_injected(site), was_refused, is_not_hidden, is_at_other_position, is_of_other_task
 
 
 def first_try_among(refused: list[Entry], fingerprint: str) -> Entry | None:

@@ -44,6 +44,7 @@ def error(site: str, visit: int = 1) -> tuple[Fault]:
 
 
 ASYNC = User(is_async=True)
+FORGETFUL_TEAM = agent(4, Option.HANDOFF, Option.FORGETS, turn(5, call(6)))
 
 COMMITTED = {
     **{
@@ -64,6 +65,10 @@ COMMITTED = {
     "a team is retried after a handoff was rejected": Case(
         graph(1, graph(2, node(3, agent(4, Option.HANDOFF, Option.MIXED, Option.WITH_RETRY, turn(5, call(6)))))),
         faults=error("after 6"),
+    ),
+    "a forgetful team in a loop runs again": Case(
+        entrypoint(1, Option.RETRY, graph(2, Option.OWN_THREAD, Part(Kind.LOOP, 3, (FORGETFUL_TEAM,), times=2))),
+        faults=error("after 2"),
     ),
     "a router fails after the pivot": Case(
         graph(1, node(2, Option.ROUTER, call(3, "mail")), node(4, call(5))), faults=error("router 2")
