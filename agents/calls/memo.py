@@ -129,6 +129,8 @@ class CallMemo:
         self._failed = FailedCode()
         # For each running subgraph: the ``made`` of its calls at its start. A call that it repeats gets a newer one.
         self._made_at_start: dict[tuple[Position, str], dict[str, datetime]] = {}
+        # The identities of the calls that were released because a subgraph that had returned has started again.
+        self._in_restarted_graph: set[str] = set()
         self._sender = NoteSender()
         self._lock = threading.RLock()
 
@@ -365,7 +367,16 @@ class CallMemo:
                 self._runs.returned.remove(run)
                 for entry in entries:
                     if entry.identity in run.calls:
+                        if not entry.released:
+                            self._in_restarted_graph.add(entry.identity)
                         entry.rewind(parent, graph, step)
+
+            # An agent within such a subgraph has stored its results if it has handed off, and continues after them.
+            for entry in entries:
+                is_in_checkpoint = entry.position[len(parent)].step < step
+                if is_in_checkpoint and entry.identity in self._in_restarted_graph:
+                    self._in_restarted_graph.remove(entry.identity)
+                    entry.claim(entry.position)
 
     def graph_returned(self, parent: Position, graph: str) -> None:
         """Record that a subgraph has reached its end, and which calls it has made since ``graph_started``."""
@@ -520,6 +531,7 @@ class CallMemo:
                 return self._add(site, tool, args)
             entry = min(candidates, key=lambda candidate: claim_order(candidate, site))
             entry.repeat(site.position)
+            self._in_restarted_graph.discard(entry.identity)
             return entry
 
     def _may_claim(self, entry: Entry, site: CallSite) -> bool:

@@ -36,7 +36,7 @@ AGENTS = {
         ),
     ),
     "any equal call is a repeat": SeedMutation(
-        0,
+        27,
         Change(
             "agents/calls/memo.py",
             "return is_unaware_repeat or self.counts_as_released(entry)",

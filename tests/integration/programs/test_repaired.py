@@ -70,6 +70,9 @@ COMMITTED = {
         entrypoint(1, Option.RETRY, graph(2, Option.OWN_THREAD, Part(Kind.LOOP, 3, (FORGETFUL_TEAM,), times=2))),
         faults=error("after 2"),
     ),
+    "a team that has returned starts again, and its agent continues at the handoff": Case(
+        entrypoint(1, agent(2, Option.HANDOFF, Option.REVIEW, turn(3, call(4))), ask(5)), User(durability="exit")
+    ),
     "a router fails after the pivot": Case(
         graph(1, node(2, Option.ROUTER, call(3, "mail")), node(4, call(5))), faults=error("router 2")
     ),
