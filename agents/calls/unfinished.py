@@ -27,11 +27,15 @@ from countermand.agents.calls.positions import (
     are_parallel,
     child_of,
     first_difference,
+    is_below,
     is_handled,
     is_within,
 )
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import Frozen, JsonObject
+
+_RETURNED = -1
+"""In the position of a waiting task, the superstep of an enclosing task that has returned. No running task has it."""
 
 
 class Agent(NamedTuple):
@@ -186,10 +190,10 @@ class Unfinished:
         """
 
         def is_in_left_child(task: Position) -> bool:
-            child = child_of(_without_steps(parent), _without_steps(task))
+            child = child_of(_without_steps(parent), task)
             return child is not None and is_left(child)
 
-        self._allow_retry(is_in_left_child)
+        self._allow_retry(lambda position: is_in_left_child(_without_steps(position)))
         with self._lock:
             self._waiting = {task: path for task, path in self._waiting.items() if not is_in_left_child(task)}
 
@@ -276,6 +280,18 @@ class Unfinished:
 
             # A node may fail while one of its children pauses. Once its error handler runs, that child no longer waits.
             self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
+
+    def task_returned(self, position: Position) -> None:
+        """Record that a task has skipped whatever still waits within it.
+
+        Waiting tasks are matched without their supersteps. But the same node in a later superstep has other work, and
+        must not count as continuing them.
+        """
+        task = _without_steps(position)
+        returned = (*task[:-1], task[-1]._replace(step=_RETURNED))
+        with self._lock:
+            for skipped in [waiting for waiting in self._waiting if is_below(waiting, task)]:
+                self._waiting[*returned, *skipped[len(task) :]] = self._waiting.pop(skipped)
 
     def dismiss_waiting(self, run: str) -> None:
         """Record that a run no longer waits for the tasks that have paused it."""

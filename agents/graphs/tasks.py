@@ -203,6 +203,7 @@ class TaskWatcher(GraphCallbackHandler):
             # After a timeout, an attempt may return when the next one has begun.
             if self._executions[execution.id] is execution:
                 execution.children.parent_returned()
+                self._memo.unfinished.task_returned(execution.task.position)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:

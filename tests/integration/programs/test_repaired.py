@@ -185,6 +185,10 @@ COMMITTED = {
 }
 
 COMPENSATED = {
+    "a release renames a paused node within a tool, and the agent then calls another tool": Case(
+        agent(1, turn(2, delegate(3, graph(4, node(5, Option.BREAKPOINT, call(6))))), turn(7, call(8))),
+        User(at_pause="release"),
+    ),
     "a release renames the node before which a subgraph has stopped": Case(
         graph(1, node(2, graph(3, node(4, Option.BREAKPOINT, call(5)))), node(6, call(7))),
         User(at_pause="release", choice=1),
