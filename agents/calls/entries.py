@@ -101,7 +101,8 @@ class Entry(BaseModel):
         locks: The call takes a lock, or may.
         released: The graph no longer has the call's result, and has to make the call again.
         dropped: The call is released although nothing has failed, as by a handoff in the same message.
-        missing_in: The graph of agents whose state lacks the result of this model's call, because of a handoff.
+        missing_in: The graphs of agents whose state lacks the result of this model's call, because of a handoff. A
+            retry adds its own graph, and a resumed task may go back to the earlier one.
         superseded: The call does not count at the run's end: it is a read, ``once_per`` has found it done before, or
             it was refused and then tried again.
         excused: A refusal of the call rolls nothing back, by the ``rollback`` option of the code that made it.
@@ -137,7 +138,7 @@ class Entry(BaseModel):
     status: Status = Status.NO_EFFECT
     released: bool = False
     dropped: bool = False
-    missing_in: tuple[Position, str] | None = None
+    missing_in: tuple[tuple[Position, str], ...] = ()
     superseded: bool = False
     excused: bool = False
     committed_in: str = ""
@@ -176,11 +177,13 @@ class Entry(BaseModel):
 
     def is_hidden_from(self, site: CallSite) -> bool:
         """Whether a handoff has kept the result from the model that makes a later call, in the same graph of agents."""
-        if self.missing_in is None or not site.by_model or self.has_other_injected(site):
+        if not site.by_model or self.has_other_injected(site):
             return False
-        parent, graph = self.missing_in
         # An agent's tasks are two levels below ``parent``. Deeper ones belong to subagents, which have their own jobs.
-        is_same_team = is_within(site.position, parent, graph) and len(site.position) <= len(parent) + 2
+        is_same_team = any(
+            is_within(site.position, parent, graph) and len(site.position) <= len(parent) + 2
+            for parent, graph in self.missing_in
+        )
         if not is_same_team or site.position == self.position or are_parallel(site.position, self.position):
             return False
         results = [message for message in site.messages if isinstance(message, ToolMessage)]

@@ -406,7 +406,9 @@ class CallMemo:
     def result_not_passed_on(self, entry: Entry, agent: Position) -> None:
         """Record that the agent at a position has handed off without a call's result. A repeat gets that result."""
         with self._lock:
-            entry.missing_in = (agent[:-1], agent[-1].graph)
+            team = (agent[:-1], agent[-1].graph)
+            if team not in entry.missing_in:
+                entry.missing_in = (*entry.missing_in, team)
             self._unsent_drops.add(entry.identity)
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
@@ -732,7 +734,7 @@ class CallMemo:
             refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
             lost = [entry.identity for entry in self.lost_effects()]
             unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
-            not_passed_on = [entry.identity for entry in self.entries if entry.missing_in]
+            not_passed_on = [entry.missing_in for entry in self.entries if entry.missing_in]
             return self.decision.model_copy(), refused, lost, not_passed_on, unfinished
 
     def calls_within(self, parent: Position, graph: str) -> list[Entry]:

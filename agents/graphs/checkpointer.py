@@ -19,7 +19,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, ChannelVersions, Checkpoint, CheckpointMetadata
 from typing_extensions import override
 
-from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
+from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work
 from countermand.agents.calls.langgraph_internals import without_partial_output
 from countermand.agents.calls.transaction import Transaction
 
@@ -27,11 +27,12 @@ _Writes = Sequence[tuple[str, Any]]
 
 
 class GuardedCheckpointer(BaseCheckpointSaver[Any]):
-    """A proxy for the checkpointer of one run and its subgraphs."""
+    """A proxy for the checkpointer of one run and its subgraphs. ``send_notes`` stores the memo in the saga."""
 
-    def __init__(self, saver: "BaseCheckpointSaver[Any]", transaction: Transaction) -> None:
+    def __init__(self, saver: "BaseCheckpointSaver[Any]", transaction: Transaction, send_notes: Work[None]) -> None:
         self._saver = saver
         self._transaction = transaction
+        self._send_notes = send_notes
 
     @override
     def __getattribute__(self, name: str) -> Any:
@@ -42,7 +43,7 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @override
     def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "GuardedCheckpointer":
-        return GuardedCheckpointer(self._saver.with_allowlist(extra_allowlist), self._transaction)
+        return GuardedCheckpointer(self._saver.with_allowlist(extra_allowlist), self._transaction, self._send_notes)
 
     @override
     def put(
@@ -100,6 +101,3 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
         if self._transaction.memo.has_unsent_drops:
             await AsyncCaller(self._transaction.engine.submit, self._send_notes).wait()
         return not self._transaction.remote.is_taken_over
-
-    async def _send_notes(self, _caller: Caller) -> None:
-        await self._transaction.save()

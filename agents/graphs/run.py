@@ -69,6 +69,7 @@ class Run:
         # Whether this run resumes one that was paused, and whether it has paused itself.
         self._resumes_pause = False
         self._has_paused = False
+        self._sending_notes = asyncio.Lock()
 
         served = transaction.served if owns else None
         # A dry run must neither continue nor end the sagas of its thread. A served one has a thread of its own, from
@@ -118,7 +119,7 @@ class Run:
         watched = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [*self._handlers, self.watcher]})
         settings = {**(config.get("configurable") or {})}
         if self._thread:
-            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction)
+            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction, self._send_notes)
         return config | {"callbacks": watched.get("callbacks"), "configurable": settings}
 
     @property
@@ -217,8 +218,16 @@ class Run:
         elif transaction.needs_saga and not memo.finishes:
             # The memo has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
             # those calls again. If the run ``finishes`` a stopped saga, its stamp leads a later run to those calls.
+            await self._send_notes(caller)
+
+    async def _send_notes(self, caller: Caller) -> None:
+        """Store the memo in the saga, which has not begun if all results so far come from an earlier one."""
+        if self._is_repeat:
+            return
+        # Parallel writes must not send notes to a saga that is still being started.
+        async with self._sending_notes:
             await self._begin_saga_if_needed(caller)
-            await transaction.save()
+            await self.transaction.save()
 
     async def _begin_saga_if_needed(self, caller: Caller) -> None:
         """Start the saga before its first step, if only the saga can tell a later run what this one knows."""

@@ -73,6 +73,17 @@ COMMITTED = {
     "a team that has returned starts again, and its agent continues at the handoff": Case(
         entrypoint(1, agent(2, Option.HANDOFF, Option.REVIEW, turn(3, call(4))), ask(5)), User(durability="exit")
     ),
+    "a resumed node goes back to the first attempt of a forgetful team": Case(
+        entrypoint(
+            1, Option.RETRY, agent(2, Option.HANDOFF, Option.FORGETS, turn(3, call(4)), turn(5, call(6, "pay")))
+        ),
+        faults=error("before 4", visit=2),
+    ),
+    "a process crashes after a handoff has left out the result of a stopped saga": Case(
+        agent(1, Option.HANDOFF, Option.FORGETS, turn(2, call(3, "mail"))),
+        User(durability="sync"),
+        (*error("after 3"), Fault(Trouble.CRASH, "before 2", visit=2)),
+    ),
     "a router fails after the pivot": Case(
         graph(1, node(2, Option.ROUTER, call(3, "mail")), node(4, call(5))), faults=error("router 2")
     ),
