@@ -62,9 +62,9 @@ chat: $(RUN) ## chat with the four agents of the order desk (starts its own serv
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
 	@$(RECORDED) $(BIN)/countermand web
 
-# Servers of its own, because running ones have a worker without these packs.
+# Servers of its own, because running ones have a worker without these toolsets.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_TOOLS=order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS \
+	@COUNTERMAND_TOOLS=order_desk.order_real:TOOLSET,order_desk.simulated_accounts:ACCOUNTS \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.

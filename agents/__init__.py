@@ -1,6 +1,6 @@
 """Agents: wrapped graphs, teams, models, conversations and batches.
 
-The public names here are optional tools and middleware for a graph, packs, and the results of turns.
+The public names here are optional tools and middleware for a graph, and the results of turns.
 """
 
 from countermand._imports import exports

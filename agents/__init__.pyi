@@ -9,12 +9,11 @@ from countermand.agents.graphs.turn_context import TurnContext as TurnContext
 from countermand.agents.graphs.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
-from countermand.agents.packs import BatchRecord as BatchRecord
-from countermand.agents.packs import ChatModel as ChatModel
-from countermand.agents.packs import Pack as Pack
 from countermand.agents.swarm.report import LineReport as LineReport
 from countermand.agents.team.team import Application as Application
 from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.messages import ThreadState as ThreadState
 from countermand.agents.turn.messages import TurnResult as TurnResult
 from countermand.agents.turn.served import ServedGraph as ServedGraph
+from countermand.saga.model.extensions import BatchRecord as BatchRecord
+from countermand.saga.model.extensions import ChatModel as ChatModel

@@ -48,6 +48,7 @@ from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Queues, Settings
+from countermand.tools.loading import load_graph
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
@@ -59,7 +60,7 @@ PLAIN_LINES = 500
 WARM_UP = 10
 CLUSTER_QUOTA = 1_000_000
 AT_END = 3
-DESK = describe_graph(DEMO.load_graph(), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+DESK = describe_graph(load_graph(DEMO), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
 
 
 @dataclass(eq=False)

@@ -23,8 +23,17 @@ from time import perf_counter
 from keys import create_keys
 from temporalio.client import Client
 
-from countermand import CountermandPlugin, Frozen, Pending, Plan, PlannedStep, SagaState, StepContext, compensable
-from countermand.agents import Pack
+from countermand import (
+    CountermandPlugin,
+    Frozen,
+    Pending,
+    Plan,
+    PlannedStep,
+    SagaState,
+    StepContext,
+    Toolset,
+    compensable,
+)
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.serving.state import describe_graph
@@ -34,6 +43,7 @@ from countermand.runtime.embedded.servers import Ports, Server, run_servers
 from countermand.saga import PlannedSaga
 from countermand.saga.history.requests import bounded_gather
 from countermand.settings import Settings
+from countermand.tools.loading import load_graph
 from order_desk.pack import DEMO
 
 WAIT = timedelta(days=3)
@@ -56,7 +66,7 @@ async def transfer(_call: StepContext, args: Transfer) -> Transfer | Pending:
     return await _look_up(args)
 
 
-PACK = Pack(DEMO, transfer)
+TOOLSET = Toolset(DEMO, transfer)
 
 
 @dataclass
@@ -75,7 +85,7 @@ class Installation:
     async def order(self) -> float:
         """Place an order in a new chat; returns its seconds."""
         name = uuid.uuid4().hex[:12]
-        desk = describe_graph(DEMO.load_graph(), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+        desk = describe_graph(load_graph(DEMO), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
         chat = Chat(client=self.client, task_queue=self.task_queue, session=name, model="stub", graph=desk)
         text = f"a small environment in eu-west for ada@example.com at h{name}.example.dev"
         began = perf_counter()
@@ -132,7 +142,7 @@ async def installation() -> AsyncGenerator[Installation]:
         create_keys(folder)
         worker = servers.worker(settings, endpoints, folder)
         await stack.enter_async_context(run_servers(worker))
-        plugin = CountermandPlugin(PACK, cipher=load_cipher(folder))
+        plugin = CountermandPlugin(TOOLSET, cipher=load_cipher(folder))
         client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
         yield Installation(client, endpoints.task_queue, [*started, worker])
 
@@ -173,7 +183,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     folders = filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
-    os.environ.update(COUNTERMAND_TOOLS="waiting:PACK", PYTHONPATH=os.pathsep.join(folders))
+    os.environ.update(COUNTERMAND_TOOLS="waiting:TOOLSET", PYTHONPATH=os.pathsep.join(folders))
     figures = asyncio.run(measure(200, 5) if options.quick else measure(2000, 25))
     print(json.dumps(figures, indent=None if options.json else 2))
 

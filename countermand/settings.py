@@ -331,7 +331,7 @@ class Settings(BaseSettings):
         default="",
         description="The graph that commands serve and take tools from: `app:agent`, or its name in `langgraph.json`.",
     )
-    tools: str = Field(default="", description="Your toolsets and packs as `module:attribute`, comma-separated.")
+    tools: str = Field(default="", description="Your toolsets as `module:attribute`, comma-separated.")
     sandbox: SandboxName = Field(
         default="vm",
         description="What separates the scripts of the tool `run_script` from the worker: `vm`, "

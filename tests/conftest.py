@@ -14,7 +14,6 @@ from hypothesis import HealthCheck, settings
 
 from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.agents.packs import Pack
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import TEST_FOLDER
 from tests.support import ast_parse, overhead
@@ -108,4 +107,4 @@ def full(request: pytest.FixtureRequest) -> bool:
 def toolset(request: pytest.FixtureRequest) -> Toolset:
     """What the session's workers serve: the shared tools, and ``SERVED`` of each test module that has its own."""
     modules = dict.fromkeys(item.module for item in request.session.items if isinstance(item, pytest.Function))
-    return Pack(SHARED, *(getattr(module, "SERVED", Toolset()) for module in modules))
+    return Toolset(SHARED, *(getattr(module, "SERVED", Toolset()) for module in modules))

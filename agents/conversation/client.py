@@ -262,7 +262,7 @@ class Chat:
             GraphTurn.run,
             turn,
             id=f"dry-run-{uuid.uuid4().hex[:12]}",
-            # Only the workers of the graph's application have its tools. A pack's graph has no queue of its own.
+            # Only the workers of the graph's application have its tools. A toolset's graph has no queue of its own.
             task_queue=self.graph.task_queue or self.task_queue,
             search_attributes=owned_by(self.options, turn.principal),
         )

@@ -29,8 +29,8 @@ from countermand.agents.models.failures import is_overflow, is_temporary
 from countermand.agents.models.files import script_version
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import OfflineModel
-from countermand.agents.packs import Models, Pack
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable
+from countermand.saga.model.extensions import Models
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.toolset import bound
@@ -127,12 +127,12 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             raise SagaFailed(_cause_of(error)) from error
 
     def _model_named(self, name: str) -> BaseChatModel:
-        """The model with a name: one of the application's packs, a script, or a provider's."""
+        """The model with a name: one of the application's toolsets, a script, or a provider's."""
         scope = current_scope()
-        models: Models = Pack.models_of(scope.transaction.engine.tools) if isinstance(scope, CallScope) else {}
+        models: Models = scope.transaction.engine.tools.models if isinstance(scope, CallScope) else {}
         provider, _, _ = name.partition(":")
         if provider in models:
-            # A pack's model belongs to one application, so it stays out of this cache, which knows only names.
+            # A toolset's model belongs to one application, so it stays out of this cache, which knows only names.
             return resolve_model(name, models)
         # A script that has changed on disk is read again.
         version = (name, script_version(name))

@@ -1,7 +1,7 @@
 """The names of chat models, and what a name requires: a file, a package, an API key.
 
 The part of a name before its colon is its *kind*: ``script``, a provider such as ``openai``, or a key of ``models``.
-Those are the application's own, from its pack: each is a ready model, or a factory that takes the rest of the name.
+Those are the application's own, from its toolset: each is a ready model, or a factory that takes the rest of the name.
 """
 
 import os
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.packs import Models
+from countermand.saga.model.extensions import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
@@ -42,7 +42,7 @@ def check_model_name(name: str, models: Models) -> None:
     if kind in models:
         factory = models[kind]
         if rest and callable(factory):
-            # Only a pack's factory knows which names it accepts. It raises for any other.
+            # Only a toolset's factory knows which names it accepts. It raises for any other.
             factory(rest)
     elif kind == "script":
         # This is imported late, because the base class of all models takes a second to load.

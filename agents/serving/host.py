@@ -1,6 +1,6 @@
 """``GraphHost``: the graphs that the workers of a process run, and the activity that runs them.
 
-A *pack* is an installed set of tools, which may name a graph. The *plugin* is what adds Countermand to a Temporal
+A toolset may name a graph. The *plugin* is what adds Countermand to a Temporal
 worker; it has one ``GraphHost``.
 """
 
@@ -21,13 +21,14 @@ from typing_extensions import override
 from countermand.agents.calls.engine import Engine, ToolActivities
 from countermand.agents.context.store import ConversationStore
 from countermand.agents.models.prices import Prices
-from countermand.agents.packs import Pack
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
 from countermand.cache.connection import SharedRate
 from countermand.cache.feed import Feed
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.toolset import Toolset
+from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
     from countermand.agents.calls.langgraph_internals import Graph
@@ -52,7 +53,7 @@ class HostedGraph:
 
 
 class GraphHost:
-    """Runs the graph of a pack, and the graphs that are added to it.
+    """Runs the graph of a toolset, and the graphs that are added to it.
 
     Attributes:
         prices: Replace the list prices of models.
@@ -60,11 +61,11 @@ class GraphHost:
         records_runs: Whether runs are recorded, for ``replay record``.
     """
 
-    def __init__(self, pack: Pack, conversations: ConversationStore, feed: Feed | None, prices: Prices) -> None:
+    def __init__(self, toolset: Toolset, conversations: ConversationStore, feed: Feed | None, prices: Prices) -> None:
         self.prices = prices
         self.model_rate: SharedRate | None = None
         self.records_runs = False
-        self._pack = pack
+        self._toolset = toolset
         self._conversations = conversations
         self._feed = feed
         self._added: dict[str, HostedGraph] = {}
@@ -111,7 +112,7 @@ class GraphHost:
             raise ApplicationError("the worker is stopping")
         async with workers.loading:
             if name not in self._added:
-                await self._load_from_pack(name)
+                await self._load_from_toolset(name)
             hosted = self._added[name]
             # Runners are not kept by name, because ``add`` can give the name to another graph.
             graph_id = id(hosted.graph)
@@ -119,11 +120,11 @@ class GraphHost:
                 workers.runners[graph_id] = self._start_runner(workers, hosted, lease)
             return workers.runners[graph_id]
 
-    async def _load_from_pack(self, name: str) -> None:
-        if name != self._pack.graph_name:
-            raise CountermandError(f"the worker does not have the graph {name}: load its pack there too")
+    async def _load_from_toolset(self, name: str) -> None:
+        if name != self._toolset.graph_name:
+            raise CountermandError(f"the worker does not have the graph {name}: load its toolset there too")
         # This is done late, because importing LangChain's agents takes a second, and most workers never need them.
-        graph = await asyncio.to_thread(self._pack.load_graph)
+        graph = await asyncio.to_thread(load_graph, self._toolset)
         self.add(name, HostedGraph(graph))
 
     def _start_runner(self, workers: "_Workers", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
@@ -138,7 +139,7 @@ class GraphHost:
         from countermand.agents.calls.transaction import Transaction  # noqa: PLC0415
 
         if workers.engine is None:
-            workers.engine = _WorkerEngine(workers.client, self._pack, workers.context)
+            workers.engine = _WorkerEngine(workers.client, self._toolset, workers.context)
         engine = workers.engine
         engine.prices = self.prices
         engine.model_rate = self.model_rate
@@ -157,7 +158,7 @@ class GraphHost:
 class _WorkerEngine(Engine):
     """The engine of workers that belong to no ``Countermand``. It uses their event loop and their client."""
 
-    def __init__(self, client: Client, tools: Pack, context: Context) -> None:
+    def __init__(self, client: Client, tools: Toolset, context: Context) -> None:
         super().__init__(asyncio.get_running_loop(), tools, ToolActivities(tools), "countermand")
         self._client = client
         self.measure_with(client)

@@ -9,7 +9,7 @@ never guesses. A problem of one line makes a ``BadLine``, and reading continues,
 
 A problem that makes the other lines unclear too, such as a stray quote, raises ``BatchInvalid``.
 
-A line gives its request in one of three ways: as ``text``; in the fields that the application's pack defines in its
+A line gives its request in one of three ways: as ``text``; in the fields that the application's toolset defines in its
 ``BatchRecord``; or in any fields, from which the user's *prompt* (``Refund order {order_id}``) makes the text.
 """
 
@@ -32,10 +32,11 @@ from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
-from countermand.agents.packs import BatchRecord, Models, Pack
 from countermand.agents.swarm.lines import Line
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.extensions import BatchRecord, Models
 from countermand.saga.model.masking import masked
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
 Record = dict[str, object]
@@ -184,21 +185,23 @@ class _TextLine(_LineFields):
 
 
 class _RecordLine(_LineFields, BatchRecord):
-    """A line that gives its request in the fields of the pack's record."""
+    """A line that gives its request in the fields of the toolset's record."""
 
 
 def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
-    """Create the model of a line that has the fields of a pack's record, and those that every line may have."""
+    """Create the model of a line that has the fields of a toolset's record, and those that every line may have."""
     # pydantic types the result as its last base.
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
 
-def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-8", prompt: str | None = None) -> Batch:
+def read_batch(
+    source: BinaryIO, toolset: Toolset, *, name: str, encoding: str = "utf-8", prompt: str | None = None
+) -> Batch:
     """Read and check a whole file: JSONL or CSV, by its name's extension, or else by its first character.
 
     Args:
         source: The file.
-        pack: Has the models that a line may name, and perhaps a record with the fields of a line.
+        toolset: Has the models that a line may name, and perhaps a record with the fields of a line.
         name: The file's name.
         encoding: Its encoding, unless it begins with a byte order mark.
         prompt: A template for each request, as in ``Refund order {order_id}``. Only the ``id`` field stays special.
@@ -213,7 +216,7 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
         _check_prompt(prompt, name)
     text = _decode(raw, encoding, name)
 
-    parser = _Parser(pack, prompt, name)
+    parser = _Parser(toolset, prompt, name)
     if _is_csv(name, text):
         parser.parse_csv(text)
     else:
@@ -260,16 +263,16 @@ def _is_csv(name: str, text: str) -> bool:
 class _Parser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self, pack: Pack, prompt: str | None, name: str) -> None:
+    def __init__(self, toolset: Toolset, prompt: str | None, name: str) -> None:
         self._name = name
         self._prompt = prompt
         # The fields that the prompt names; empty without a prompt.
         self._in_prompt = [_field_name(field) for field in _PLACEHOLDER.findall(prompt or "")]
-        self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
+        self._record_line = _record_line(toolset.batch_record) if toolset.batch_record else _TextLine
         # The fields that a line may have if there is no prompt, each listed once.
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
-        # The check may call a pack's model factory, and thousands of lines may name the same model.
-        self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
+        # The check may call a toolset's model factory, and thousands of lines may name the same model.
+        self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=toolset.models))
         self._lines: list[Line] = []
         self._bad: list[BadLine] = []
         # The numbers of the lines that give no id, and how often each text has occurred among them.
@@ -394,7 +397,7 @@ class _Parser:
 
     def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
         """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
-        # A line may be free text even if the pack defines a record.
+        # A line may be free text even if the toolset defines a record.
         line_type = _TextLine if "text" in record else self._record_line
         try:
             fields = line_type.model_validate(record, strict=strict)
@@ -556,7 +559,7 @@ def _delimiter_of(text: str, name: str) -> str:
 def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
     """Reword one of pydantic's errors for the person who wrote the file."""
     if error["type"] == "extra_forbidden":
-        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the pack's record.
+        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the toolset's record.
         return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
         return "missing: give this field, or the whole request as text"

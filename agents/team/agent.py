@@ -16,10 +16,10 @@ from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, abort_tr
 from countermand.agents.graphs.turn_middleware import TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.scripted import OfflineModel
-from countermand.agents.packs import ChatModel
 from countermand.agents.serving.state import ChatGraph
 from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen

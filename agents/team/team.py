@@ -17,9 +17,9 @@ from countermand._files import dotted, reading_file
 from countermand.agents.graphs.handoffs import SharedState, handoff, next_agent
 from countermand.agents.graphs.turn_context import TurnContext
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.packs import ChatModel, Pack
 from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.agent import Agent, TeamInvalid, create_member
+from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
@@ -116,7 +116,7 @@ class Team(Frozen):
             TeamInvalid: An agent has a tool that ``sagas`` was not given.
             ModelUnavailable: The model's name is invalid.
         """
-        tools = Pack(BUILTIN, sagas.tools)
+        tools = Toolset(BUILTIN, sagas.tools)
         shared_model = resolve_model(model, tools.models) if isinstance(model, str) else model
         tools_by_agent = {agent.name: agent.tools for agent in self.agents}
 

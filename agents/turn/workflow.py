@@ -152,7 +152,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
     """Return the options with which a turn's saga starts."""
     return OpenTransaction(
         lease=turn.graph.lease,
-        # A pack's graph is named by its import path, whose last part is the agent's name in the audit log.
+        # A toolset's graph is named by its import path, whose last part is the agent's name in the audit log.
         agent=turn.graph.name.rpartition(".")[2] or None,
         session=turn.session,
         policy=turn.graph.policy,

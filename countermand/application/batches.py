@@ -10,20 +10,20 @@ from pathlib import Path
 
 from temporalio.client import Client
 
-from countermand.agents.packs import Pack
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
 from countermand.agents.swarm.lines import Line, load_lines
 from countermand.agents.swarm.report import LineReport, handle_of, read_failures, read_line
 from countermand.agents.swarm.state import SwarmState, SwarmStatus
 from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 
-def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence[Line]:
+def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset) -> Sequence[Line]:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
 
-    The application's ``pack`` may define the fields that a line has.
+    The application's ``toolset`` may define the fields that a line has.
     """
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
@@ -36,7 +36,7 @@ def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence
         name = "lines"
         content = "\n".join(map(json.dumps, records)).encode()
 
-    batch = read_batch(io.BytesIO(content), pack, name=name)
+    batch = read_batch(io.BytesIO(content), toolset, name=name)
     if batch.bad:
         first = batch.bad[0]
         raise BatchInvalid(f"{name}:{first.number}: {first.field}: {first.reason}; nothing was started")

@@ -34,7 +34,6 @@ from countermand.agents.calls.transaction import (
 )
 from countermand.agents.graphs.threads import Thread
 from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap
-from countermand.agents.packs import Pack
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
@@ -53,6 +52,7 @@ from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
+from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
     from countermand.agents.swarm.report import LineReport
@@ -72,7 +72,7 @@ class Countermand:
     Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
-        tools: Toolsets and packs to serve. Tools at the top level of a module need not be listed; see also ``add``.
+        tools: Toolsets to serve. Tools at the top level of a module need not be listed; see also ``add``.
         name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
             it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
             same working folder, and the same values in variables like ``DATABASE_URL``. Set it in production.
@@ -110,8 +110,8 @@ class Countermand:
         self.settings = settings or Settings()
         self.activities = ToolActivities(Toolset(*tools))
         self.activities.listed = tuple(undo_context)
-        # A pack is a toolset that may name a graph. ``recorded`` finds the undos of tools that were not given here.
-        self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
+        # ``recorded`` finds the undos of tools that were not given here.
+        self.tools = Toolset(*tools, Toolset(recorded=self.activities.find))
         self._given_tools = tools
         self._lease = lease
         self._resume_within = resume_within
@@ -386,8 +386,8 @@ class Countermand:
         """Begin or continue a conversation, in which each message is a saga.
 
         Args:
-            graph: What ``serve`` has returned; by default the graph of this object's pack.
-            model: As in ``--model``, for a graph with a ``TurnContext``. A pack's graph has that of the settings.
+            graph: What ``serve`` has returned; by default the graph of this object's toolset.
+            model: As in ``--model``, for a graph with a ``TurnContext``. A toolset's graph has that of the settings.
             session: The conversation's id; by default a new one. Another tenant, graph or model can't continue it.
             principal: Who is speaking.
 
@@ -621,7 +621,7 @@ class Countermand:
         from countermand.agents.models.names import check_model_name, with_absolute_paths
 
         if graph is None:
-            graph = self.describe(self.tools.load_graph(), name=self.tools.graph_name or "")
+            graph = self.describe(load_graph(self.tools), name=self.tools.graph_name or "")
             if graph.takes_model and not model:
                 model = self.settings.model
         if not model:
@@ -676,7 +676,7 @@ class Countermand:
         # The engine may be from an earlier run of a Streamlit script. Keep its tools, but use our ``undo_context``.
         engine.activities.listed = self.activities.listed
         self.activities = engine.activities
-        self.tools = cast("Pack", engine.tools)
+        self.tools = engine.tools
         return engine
 
 

@@ -23,7 +23,6 @@ from pydantic import BaseModel, ValidationError
 from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.calls.known_tools import tools_in
 from countermand.agents.graphs.wrap import wrapping_of
-from countermand.agents.packs import import_named
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
@@ -31,6 +30,7 @@ from countermand.application.names import LONGEST_ID, module_at, name_after, tas
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.wording import as_one_line
+from countermand.tools.loading import import_named
 
 _PROJECT = Path("langgraph.json")
 

@@ -17,7 +17,6 @@ from countermand.agents.context.store import ConversationStore, step_watcher
 from countermand.agents.conversation.turns import ContextActivities, SessionTurn, summary_of_turn
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
-from countermand.agents.packs import Pack
 from countermand.agents.serving.host import GraphHost
 from countermand.agents.swarm.lines import read_end, read_page
 from countermand.agents.swarm.workflow import Swarm
@@ -96,7 +95,7 @@ class CountermandPlugin(SimplePlugin):
 
     Attributes:
         conversations: The checkpointer with its cache.
-        graphs: Runs the graph of the tools' pack, and those that ``Countermand.serve`` adds.
+        graphs: Runs the graph of the tools' toolset, and those that ``Countermand.serve`` adds.
         is_drained: Whether the namespace is known to have no unfinished saga of 0.4. If not, each worker checks.
 
     Example::
@@ -120,7 +119,7 @@ class CountermandPlugin(SimplePlugin):
         cipher: Cipher | None = None,
         checkpointer: BaseCheckpointSaver[Any] | None = None,
     ) -> None:
-        served = Pack(BUILTIN, tools)
+        served = Toolset(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
         self.is_drained = False

@@ -30,7 +30,6 @@ from temporalio.worker import (
 from temporalio.workflow import ActivityHandle
 from typing_extensions import override
 
-from countermand.agents.packs import pack_of
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
@@ -82,7 +81,7 @@ async def run_workers(
             None, this serves no queue, and only provides for the graphs that are added to the plugin.
         provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
             swarms together. The others are unlimited.
-        build_id: The version of the code and its packs; see ``deployment``. None turns worker versioning off.
+        build_id: The version of the code and its toolsets; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
@@ -112,7 +111,7 @@ async def run_workers(
         )
         workers.append(swarm_worker)
         turn_queues.append(swarms)
-    if graph := pack_of(client).graph_name:
+    if graph := tools_of(client).graph_name:
         # The loaded tools name a graph of their own, as the demo's do. Every worker with these tools serves that graph.
         run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
         workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]

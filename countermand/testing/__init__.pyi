@@ -5,12 +5,11 @@ from countermand.agents.models.scripted import RawCall as RawCall
 from countermand.agents.models.scripted import ScriptCall as ScriptCall
 from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
-from countermand.agents.packs import FaultSwitch as FaultSwitch
-from countermand.agents.packs import Simulator as Simulator
-from countermand.agents.packs import SimulatorState as SimulatorState
-from countermand.agents.packs import load_tools as load_tools
 from countermand.agents.turn.workflow import GraphTurn as GraphTurn
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
+from countermand.saga.model.extensions import FaultSwitch as FaultSwitch
+from countermand.saga.model.extensions import Simulator as Simulator
+from countermand.saga.model.extensions import SimulatorState as SimulatorState
 from countermand.testing.checking import CheckFailed as CheckFailed
 from countermand.testing.checking import CheckReport as CheckReport
 from countermand.testing.checking import Trial as Trial
@@ -25,3 +24,4 @@ from countermand.testing.replay.run import replay_bundle as replay_bundle
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until
+from countermand.tools.loading import load_tools as load_tools

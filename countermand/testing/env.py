@@ -14,7 +14,6 @@ from temporalio.worker import Replayer
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.packs import pack_of
 from countermand.agents.serving.host import HostedGraph
 from countermand.agents.serving.state import describe_graph
 from countermand.agents.turn.messages import TurnInput, TurnResult
@@ -28,6 +27,7 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
+from countermand.tools.loading import load_graph
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -85,13 +85,13 @@ class SagaEnv:
         """Let the environment's worker run a graph, and return its description for a conversation or a batch.
 
         Args:
-            graph: A compiled graph, wrapped or not; by default that of the loaded packs.
+            graph: A compiled graph, wrapped or not; by default that of the loaded toolsets.
         """
-        pack = pack_of(self.client)
+        toolset = tools_of(self.client)
         if graph is None:
-            served = describe_graph(pack.load_graph(), pack.graph_name or "", _LEASE, pack)
+            served = describe_graph(load_graph(toolset), toolset.graph_name or "", _LEASE, toolset)
         else:
-            served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, pack)
+            served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, toolset)
             plugin_of(self.client).graphs.add(served.name, HostedGraph(graph))
         # Normally a graph's runs have a task queue of their own, so that they can't take all the slots that their calls
         # need. A test has too few runs for that, and its one worker serves only this queue.

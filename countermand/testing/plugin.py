@@ -75,8 +75,8 @@ def _offline_models() -> Generator[None]:
 @pytest.fixture(scope="session")
 def toolset() -> "Toolset":
     """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
-    from countermand.agents.packs import load_tools
     from countermand.settings import Settings
+    from countermand.tools.loading import load_tools
 
     return load_tools(Settings().tools)
 

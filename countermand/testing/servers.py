@@ -25,7 +25,6 @@ from temporalio.runtime import Runtime
 from temporalio.testing import WorkflowEnvironment
 
 from countermand._imports import install_command
-from countermand.agents.packs import load_tools
 from countermand.runtime.embedded.endpoints import EmbeddedError
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
@@ -34,6 +33,7 @@ from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
+from countermand.tools.loading import load_tools
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""

@@ -1,6 +1,7 @@
 """``Toolset``: the tools of one application, and the connections that they need."""
 
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping
+import re
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
@@ -10,6 +11,7 @@ from temporalio import activity, client, worker, workflow
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
+from countermand.saga.model.extensions import BatchRecord, Models, Simulator
 from countermand.saga.model.tool import AnyTool, Declared, Tool
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
@@ -34,13 +36,20 @@ class Toolset(Mapping[str, AnyTool]):
     """An immutable set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
 
     Args:
-        members: Tools, and other toolsets to include.
+        members: Tools, and other toolsets to include. An option that is not given here comes from those toolsets.
         lifespan: Opens and closes what the tools need, such as a connection pool. Workers run inside it, and so do
             the commands that call tools directly. The tools see the context variables that it sets.
         recorded: Finds further tools that histories name. Their steps can be undone, but no workflow can call them.
+        graph: The wrapped graph that answers unless a command names another, as ``module:attribute``. Every worker
+            that loads the toolset serves it, and imports it for its first turn.
+        batch_record: The fields of a batch's line; without one, lines are free text.
+        models: Configured chat models by name (``--model``), or factories by the part of a name before the colon.
+        examples: What a user may say to the graph; shown at the beginning of a chat.
+        simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
+            that URL, or None if these tools use others.
 
     Raises:
-        ToolDeclarationError: A member is not a tool, or its name is that of another tool or of an undo.
+        ToolDeclarationError: A member is not a tool, or two tools, undos or models have the same name.
 
     Example::
 
@@ -53,7 +62,19 @@ class Toolset(Mapping[str, AnyTool]):
         *members: "Declared | Toolset",
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], AnyTool | None] | None = None,
+        graph: str | None = None,
+        batch_record: type[BatchRecord] | None = None,
+        models: Models | None = None,
+        examples: tuple[str, ...] = (),
+        simulator: Callable[[Collection[str], str], Simulator | None] | None = None,
     ) -> None:
+        if graph is not None and not _is_import_name(graph):
+            raise ToolDeclarationError(f"graph is {graph!r:.60}: name it as module:attribute, such as 'app:agent'")
+        self.graph: str | None = graph
+        self.models: Models = models or {}
+        self.batch_record: type[BatchRecord] | None = batch_record
+        self.examples: tuple[str, ...] = examples
+        self._simulator: Callable[[Collection[str], str], Simulator | None] | None = simulator
         self._finders = [recorded] if recorded else []
         self._tools: dict[str, AnyTool] = {}
         self._declared: dict[str, Declared] = {}
@@ -73,10 +94,7 @@ class Toolset(Mapping[str, AnyTool]):
 
     def _add(self, member: "Declared | Toolset") -> None:
         if isinstance(member, Toolset):
-            self._lifespans += member._lifespans  # noqa: SLF001 - of the same class
-            self._finders += member._finders  # noqa: SLF001
-            for declared in member.declared:
-                self._add(declared)
+            self._include(member)
             return
 
         if not isinstance(getattr(member, "declaration", None), Tool):
@@ -88,6 +106,38 @@ class Toolset(Mapping[str, AnyTool]):
             self._declared[tool.name] = member
         elif self._tools[tool.name] is not tool:
             raise ToolDeclarationError(f"two different tools are named {tool.name!r}: rename one, or leave it out")
+
+    def _include(self, other: "Toolset") -> None:
+        """Add another toolset's tools and models, and take from it the options that this one does not have yet."""
+        self._lifespans += other._lifespans  # noqa: SLF001 - of the same class
+        self._finders += other._finders  # noqa: SLF001
+        for declared in other.declared:
+            self._add(declared)
+
+        for name, model in other.models.items():
+            if name in self.models and self.models[name] != model:
+                raise ToolDeclarationError(
+                    f"two different models are named {name!r}: rename one, or load only one toolset"
+                )
+        self.models = {**self.models, **other.models}
+        if self.graph is None:
+            self.graph = other.graph
+            # Examples are about a graph, so they come only with it.
+            self.examples = self.examples or other.examples
+        self.batch_record = self.batch_record or other.batch_record
+        self._simulator = self._simulator or other._simulator  # noqa: SLF001
+
+    @property
+    def graph_name(self) -> str | None:
+        """The name under which the toolset's graph is served; None if it has no graph."""
+        if self.graph is None:
+            return None
+        # The name has to be a valid id: no colon, and at most 64 characters.
+        return self.graph.replace(":", ".")[-64:]
+
+    def simulator_for(self, tools: Collection[str], url: str) -> Simulator | None:
+        """The controls of the providers that these tools use, if they are simulated."""
+        return self._simulator(tools, url) if self._simulator else None
 
     @property
     def declared(self) -> list[Any]:
@@ -139,6 +189,11 @@ class Toolset(Mapping[str, AnyTool]):
     @override
     def __len__(self) -> int:
         return len(self._tools)
+
+
+def _is_import_name(value: object) -> bool:
+    """Whether a value is a text of the form ``module:attribute``, and not, say, the graph itself."""
+    return type(value) is str and re.fullmatch(r"[\w.]+:[\w.]+", value, re.ASCII) is not None
 
 
 def _by_former_name(tools: Mapping[str, AnyTool]) -> dict[str, AnyTool]:

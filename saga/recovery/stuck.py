@@ -62,7 +62,7 @@ class StuckCause(StrEnum):
 
     PAYLOAD = "payload"
     NONDETERMINISM = "nondeterminism"
-    MISSING_PACK = "missing_pack"
+    MISSING_TOOLSET = "missing_toolset"
     RELEASE = "release"
     NO_WORKER = "no_worker"
     UNDELIVERED = "undelivered"
@@ -73,7 +73,7 @@ _WHAT_TO_DO = {
     StuckCause.PAYLOAD: "terminate it: recovery then undoes it step by step, each by reference to its history",
     StuckCause.NONDETERMINISM: "run a worker of the release that started it, or reset it to a point before the code "
     "differed; if you terminate it, recovery undoes it",
-    StuckCause.MISSING_PACK: "load the pack (COUNTERMAND_TOOLS, or install it) and restart the worker; it then resumes",
+    StuckCause.MISSING_TOOLSET: "load the toolset (COUNTERMAND_TOOLS) and restart the worker; it then resumes",
     StuckCause.RELEASE: "start a worker of a release that has it, and it resumes; or cancel it, and it is undone",
     StuckCause.NO_WORKER: "start a worker on its task queue; it then resumes",
     StuckCause.UNDELIVERED: "repair what it writes to; it is retried by itself",
@@ -182,7 +182,7 @@ async def _diagnose_failing_task(client: Client, execution: Listed) -> tuple[Stu
     if failed.cause == WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_NON_DETERMINISTIC_ERROR:
         return StuckCause.NONDETERMINISM, f"its code differs from what its history records: {why}"
     if error_type in {ToolMissing.__name__, _UNREGISTERED}:
-        return StuckCause.MISSING_PACK, why
+        return StuckCause.MISSING_TOOLSET, why
     return StuckCause.OTHER, why
 
 

@@ -23,7 +23,7 @@ PUBLIC = {
         restorable transaction
     """,
     "countermand.agents": """
-        Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable Pack
+        Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable
         ServedGraph SharedState ThreadState TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool
         revoke_transaction run_script
     """,

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from temporalio.client import WorkflowHistory
 
-from countermand.agents.packs import load_tools
 from countermand.runtime.client import configured_converter
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings
 from countermand.testing.histories.files import load_histories
+from countermand.tools.loading import load_tools
 from tests.protocol.history import check_history
 
 

@@ -8,7 +8,6 @@ from functools import partial
 from temporalio.client import Client
 
 from countermand import Countermand, Plan, Policy
-from countermand.agents.packs import Pack
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.tool import Declared
@@ -24,7 +23,7 @@ from order_desk.testing import DemoEnv, WorldUnderTest
 async def served(temporal: Client, world: WorldUnderTest, *tools: Declared | Toolset) -> AsyncGenerator[DemoEnv]:
     host = temporal.service_client.config.target_host
     client = await Client.connect(
-        host, namespace=temporal.namespace, plugins=[CountermandPlugin(Pack(tools_of(temporal), *tools))]
+        host, namespace=temporal.namespace, plugins=[CountermandPlugin(Toolset(tools_of(temporal), *tools))]
     )
     queue = f"adapted-{uuid.uuid4().hex[:12]}"
     async with providers_at(world.url), build_worker(client, task_queue=queue):

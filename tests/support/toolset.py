@@ -1,19 +1,26 @@
 """The tools that the tests' workers serve: the demo's, and those of ``tests.support``."""
 
-from countermand.agents.packs import Pack
+from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
 from order_desk.pack import DEMO
 from tests.support.models import cashier
-from tests.support.providers import account_payments, bulky_tools, custom_pack, faulty_tools, row_tools, unfenced_tools
+from tests.support.providers import (
+    account_payments,
+    bulky_tools,
+    custom_toolset,
+    faulty_tools,
+    row_tools,
+    unfenced_tools,
+)
 from tests.support.sql import shop as sql_shop
 
-SHARED = Pack(
+SHARED = Toolset(
     BUILTIN,
     DEMO,
     cashier.MODELS,
     account_payments.TOOLS,
     bulky_tools.TOOLS,
-    custom_pack.TOOLS,
+    custom_toolset.TOOLS,
     faulty_tools.TOOLS,
     row_tools.TOOLS,
     sql_shop.TOOLS,

@@ -9,7 +9,6 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.packs import load_tools
 from countermand.agents.serving.state import context_for
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application
@@ -30,6 +29,7 @@ from countermand.settings import Settings
 from countermand.testing.checking import CheckFailed, Trial, acheck
 from countermand.testing.faults import Fault
 from countermand.testing.playing import ready_to_play
+from countermand.tools.loading import load_tools
 
 _WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
 

@@ -14,7 +14,6 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
-from countermand.agents.packs import load_tools
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
@@ -55,6 +54,7 @@ from countermand.saga.recovery.stuck import stranded_steps
 from countermand.servers.access.users import Role, User, account_of, is_id, tenant_of, token_hash
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
+from countermand.tools.loading import load_tools
 
 upgrade = App(name="upgrade")
 admin = App(name="admin")
@@ -157,7 +157,7 @@ async def _prepare(client: Client, task_queue: str) -> SetupResult:
 async def check(*, json_output: Json = False) -> int:
     """List what this build could not undo: tools that it lacks, and recorded values that it would read differently.
 
-    Run it where the new build and its packs are installed. If COUNTERMAND_TOOLS names only applications, as in
+    Run it where the new build and its toolsets are installed. If COUNTERMAND_TOOLS names only applications, as in
     shop:sagas, it checks only their sagas. The exit code is 4 if it finds a step.
 
     Example: countermand upgrade check

@@ -6,7 +6,6 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from countermand.agents.packs import load_tools
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.saga.model.types import JsonObject
@@ -14,6 +13,7 @@ from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 from countermand.testing.histories.divergences import ADVICE, find_divergences
 from countermand.testing.histories.files import export_histories, load_histories
+from countermand.tools.loading import load_tools
 
 history = App(name="history")
 

@@ -9,7 +9,6 @@ from typing import Annotated
 from cyclopts import App, Parameter
 
 from countermand.agents.calls.recorder import read_runs
-from countermand.agents.packs import load_tools
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import GraphChoice, application_of_settings, choose_application, default_graph
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported_function, temporal_client
@@ -31,6 +30,7 @@ from countermand.testing.replay.bundle import CONTAINS, Bundle, load_bundle, mak
 from countermand.testing.replay.generated_test import NOT_TESTED, source_of_test
 from countermand.testing.replay.options import OptionInvalid, ReplayOptions
 from countermand.testing.replay.run import Replay
+from countermand.tools.loading import load_tools
 
 replay = App(name="replay")
 
@@ -63,10 +63,10 @@ async def record(
     chosen = _graph_named(graph)
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
-    is_graph_of_pack = not (graph or default_graph())
-    # A pack is an installed package with tools and a default graph, such as the demo. Its graph has run on the workers
+    is_graph_of_toolset = not (graph or default_graph())
+    # The graph of a toolset, such as the demo's, has run on the workers
     # of the settings, whichever application has wrapped it.
-    sagas = application_of_settings() if is_graph_of_pack else choose_application(chosen).sagas
+    sagas = application_of_settings() if is_graph_of_toolset else choose_application(chosen).sagas
 
     bundle = await _bundle_of(sagas, saga_id, chosen)
     await asyncio.to_thread(bundle.save, file)

@@ -482,7 +482,7 @@ async def resolve(
     async with temporal_client() as client:
         tools = await tools_for(client, saga_id)
         for known in await all_steps(client, saga_id):
-            # Fail here if a pack is missing: a worker without it would never respond.
+            # Fail here if a toolset is missing: a worker without it would never respond.
             tools.named(known.tool)
         decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision, load_approver(Settings())))
     if json_output:

@@ -8,7 +8,6 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.packs import load_tools
 from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.engine import Role
@@ -29,6 +28,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.wording import counted
 from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime
+from countermand.tools.loading import load_tools
 
 _CONNECT_TIMEOUT = 30.0
 """Seconds to wait for the Temporal server, which is often started at the same time."""
@@ -120,7 +120,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
 
     unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
     if unknown:
-        choices = ", ".join(known) or "those of a pack in COUNTERMAND_TOOLS"
+        choices = ", ".join(known) or "those of a toolset in COUNTERMAND_TOOLS"
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {min(unknown)!r}: choose one of {choices}", USAGE
         )

@@ -5,13 +5,13 @@ The first of these that is given decides:
 1. an option: ``--graph app:agent``, or ``--team team.yaml``;
 2. the setting ``COUNTERMAND_GRAPH``;
 3. ``langgraph.json`` in the current folder, unless ``COUNTERMAND_TOOLS`` is set;
-4. the graph of a loaded pack, such as the demo's.
+4. the graph of a loaded toolset, such as the demo's.
 
-A *pack* is an installed set of tools, which may come with a graph and with models. A *team* is a graph that is built
+A toolset may come with a graph and with models. A *team* is a graph that is built
 from a YAML file. To *serve* a graph is to run it for the turns that Temporal schedules.
 
-Every worker serves a pack's graph. The user's own graph or team is usually served by the command's own process. The
-sagas of the user's own graph run on its application's task queue, and those of a pack or a team on the settings' queue.
+Every worker serves a toolset's graph. The user's own graph or team is usually served by the command's own process. The
+sagas of the user's own graph run on its application's task queue, and the others on the settings' queue.
 """
 
 import uuid
@@ -26,14 +26,15 @@ from cyclopts import Parameter
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
-from countermand.agents.packs import Pack, load_tools
 from countermand.agents.swarm.lines import Line
 from countermand.agents.turn.served import ServedGraph
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
+from countermand.tools.loading import load_graph, load_tools
 
 if TYPE_CHECKING:
     from countermand.agents.serving.state import ChatGraph
@@ -77,7 +78,7 @@ class Responder:
     """
 
     settings: Settings
-    tools: Pack
+    tools: Toolset
     graph: ServedGraph
     start: Callable[[], None] = field(default=lambda: None)
 
@@ -90,7 +91,7 @@ class Responder:
         """Return the checked name of the model that is to answer, or "" if the graph uses its own.
 
         ``given`` is the option ``--model``. Without it, the model of the settings applies, but only to a graph on the
-        settings' task queue: a pack's graph or a team, and not the user's own graph.
+        settings' task queue: a toolset's graph or a team, and not the user's own graph.
 
         Raises:
             CommandError: The graph takes no model, or the model is unknown or unavailable.
@@ -104,12 +105,12 @@ class Responder:
         if not self.graph.takes_model or is_users_graph:
             return ""
 
-        # The default model is from the demo's pack. If that is not loaded, "unknown model" would puzzle a user who has
+        # The default model is the demo's. If the demo is not loaded, "unknown model" would puzzle a user who has
         # never named one.
         is_default = "model" not in self.settings.model_fields_set
         if is_default and self.settings.model not in self.tools.models:
             raise CommandError(
-                f"no model is set, and the loaded packs do not have the default one, {self.settings.model!r}: use "
+                f"no model is set, and the loaded toolsets do not have the default one, {self.settings.model!r}: use "
                 "--model or COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
                 USAGE,
             )
@@ -141,7 +142,7 @@ def choose_responder(
 ) -> Responder:
     """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
-    Without a name it is the graph of a pack, which every worker serves.
+    Without a name it is the graph of a toolset, which every worker serves.
 
     Args:
         graph: The option ``--graph``.
@@ -151,8 +152,8 @@ def choose_responder(
     """
     sagas, loaded, name = choose_graph(graph, team)
 
-    is_graph_of_pack = not (graph or team or default_graph())
-    if is_graph_of_pack:
+    is_graph_of_toolset = not (graph or team or default_graph())
+    if is_graph_of_toolset:
         # Without a task queue of its own, the graph is left to the workers of the settings.
         described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
         return Responder(sagas.settings, sagas.tools, described)
@@ -192,7 +193,7 @@ def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, Cha
     elif chosen := graph or default_graph():
         sagas, loaded, name = choose_application(chosen)
     else:
-        sagas, loaded, name = _load_graph_of_pack()
+        sagas, loaded, name = _load_graph_of_toolset()
     if loaded is None:
         raise CommandError(f"--graph {graph or name} is a Countermand: name a graph, as in app:agent", USAGE)
     return sagas, loaded, name
@@ -228,13 +229,13 @@ def application_of_settings() -> "Countermand":
     return sagas
 
 
-def _load_graph_of_pack() -> Loaded:
+def _load_graph_of_toolset() -> Loaded:
     from countermand.agents.serving.state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
 
     sagas = application_of_settings()
     if sagas.tools.graph_name is None:
         raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
-    return Loaded(sagas, as_chat_graph(sagas.tools.load_graph()), sagas.tools.graph_name)
+    return Loaded(sagas, as_chat_graph(load_graph(sagas.tools)), sagas.tools.graph_name)
 
 
 def load_team(file: str) -> Loaded:
@@ -290,12 +291,12 @@ def serve_local_undos() -> None:
             at_exit.enter_context(sagas)
 
 
-def check_model(name: str, tools: Pack, settings: Settings, *, source: str) -> str:
+def check_model(name: str, tools: Toolset, settings: Settings, *, source: str) -> str:
     """Check that a model can be used; returns its name with absolute paths, as workers need it.
 
     Args:
         name: The name, with paths relative to the working directory.
-        tools: The packs, which may have models of their own.
+        tools: The toolsets, which may have models of their own.
         settings: Only an embedded worker shares this process's environment, so only for one is the API key checked.
         source: Where the name is from, for the error.
 

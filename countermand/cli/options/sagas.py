@@ -10,7 +10,6 @@ from typing import Annotated
 from cyclopts import Parameter
 from temporalio.client import Client
 
-from countermand.agents.packs import Pack, import_named, load_tools
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cli.options.graphs import choose_application
 from countermand.cli.terminal.console import (
@@ -24,6 +23,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
+from countermand.tools.loading import import_named, load_tools
 
 NEEDS_WORKER = (
     "Still waiting. This needs a process that has the saga's tools: your application, "
@@ -36,7 +36,7 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 
 @asynccontextmanager
 async def temporal_client(settings: Settings | None = None, tools: Toolset | None = None) -> AsyncGenerator[Client]:
-    """A client for the configured or embedded servers. Histories refer to tools: by default all packs are loaded."""
+    """A client for the configured or embedded servers. Histories refer to tools: by default all toolsets are loaded."""
     settings = settings or Settings()
     if tools is None:
         tools = configured_tools(settings)
@@ -44,12 +44,12 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
         yield await connect(endpoints, settings=settings, tools=tools)
 
 
-def configured_tools(settings: Settings) -> Pack:
-    """The tools of all packs, and those of the settings' graph."""
+def configured_tools(settings: Settings) -> Toolset:
+    """The tools of all toolsets, and those of the settings' graph."""
     tools = load_tools(settings.tools)
     if not settings.graph:
         return tools
-    return Pack(tools, choose_application(settings.graph).sagas.tools)
+    return Toolset(tools, choose_application(settings.graph).sagas.tools)
 
 
 def own_queues(settings: Settings) -> list[str]:

@@ -24,7 +24,6 @@ from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, GetSyste
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
-from countermand.agents.packs import load_tools, pack_of
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.turn.served import ServedGraph, queue_of_runs
 from countermand.cache.connection import make_client
@@ -52,6 +51,7 @@ from countermand.saga.recovery.restore import behind_their_records
 from countermand.saga.recovery.stuck import Backlog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
+from countermand.tools.loading import load_tools
 
 _GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
@@ -369,10 +369,10 @@ def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None)
         # The user's own graph, whose turns run on the queue of its application.
         queues[graph.task_queue] = workflows
         queues[queue_of_runs(graph.task_queue, graph.name)] = activities
-    if pack_graph := pack_of(client).graph_name:
+    if toolset_graph := tools_of(client).graph_name:
         # The graph that the loaded tools name, as the demo's do. It runs for chats and for swarms.
-        queues[queue_of_runs(task_queue, pack_graph)] = activities
-        queues[queue_of_runs(swarms, pack_graph)] = activities
+        queues[queue_of_runs(task_queue, toolset_graph)] = activities
+        queues[queue_of_runs(swarms, toolset_graph)] = activities
     return queues
 
 
@@ -400,10 +400,10 @@ async def _redis(url: str) -> RedisFacts | str:
 
 async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
-    # A simulator stands in for the providers of a pack's own graph, such as the demo's. It is not in use if the
+    # A simulator stands in for the providers of a toolset's own graph, such as the demo's. It is not in use if the
     # settings name another graph, or if no simulator (``world``) is installed.
-    pack = load_tools(settings.tools)
-    simulator = pack.simulator_for(pack.keys(), endpoints.world_url) if pack.graph else None
+    toolset = load_tools(settings.tools)
+    simulator = toolset.simulator_for(toolset.keys(), endpoints.world_url) if toolset.graph else None
     if simulator is None or settings.graph or not endpoints.world_url:
         return None
     try:

@@ -8,10 +8,10 @@ from typing_extensions import override
 
 from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
-from countermand.agents.packs import Simulator
 from countermand.agents.swarm import client as swarms
 from countermand.agents.turn.served import ServedGraph
 from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.extensions import Simulator
 from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide

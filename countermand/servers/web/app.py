@@ -12,9 +12,9 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.staticfiles import StaticFiles
 
-from countermand.agents.packs import pack_of
 from countermand.runtime.callback_urls import CALLBACKS, key_in
 from countermand.saga.model.pending import Completion
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, Effect
 from countermand.saga.records.lines import Search
 from countermand.saga.recovery.completions import InvalidCompletion, complete
@@ -98,12 +98,12 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
     """Return the user, and what the page may offer to them."""
     site = call.site
     user = call.user
-    pack = pack_of(site.client)
+    toolset = tools_of(site.client)
     graph = site.template.graph
     permissions = GRANTS[user.role]
     # Temporal's page and the simulator are shared by all tenants, so only the default tenant's operators get them.
     runs_the_site = Permission.OPERATE in permissions and user.tenant == ANONYMOUS.tenant
-    writes = [name for name in sorted(pack.keys() & graph.tools) if pack[name].effect != Effect.READ]
+    writes = [name for name in sorted(toolset.keys() & graph.tools) if toolset[name].effect != Effect.READ]
     return {
         **user.model_dump(mode="json"),
         "permissions": list(permissions),
@@ -114,7 +114,7 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
         # A preview runs a request as if it were confirmed. That needs a ``TurnContext``, as ``takes_model`` does.
         "plans": graph.takes_model,
-        "examples": [*pack.examples],
+        "examples": [*toolset.examples],
     }
 
 

@@ -7,9 +7,9 @@ from starlette.requests import Request
 from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.packs import Simulator
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
+from countermand.saga.model.extensions import Simulator
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import User

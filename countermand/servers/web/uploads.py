@@ -13,12 +13,12 @@ from pathlib import PurePath
 
 from pydantic import Field, JsonValue
 
-from countermand.agents.packs import pack_of
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
 from countermand.agents.swarm.lines import split_into_pages
 from countermand.agents.swarm.report import read_start_state
 from countermand.agents.swarm.state import SwarmState
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
 from countermand.servers.web.endpoints import key_of
@@ -94,7 +94,7 @@ async def _read(call: Call, upload: Upload) -> Batch:
     """Parse an uploaded file. Unlike on the command line, a line may choose neither its model nor its attempts."""
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
     file = io.BytesIO(upload.content.encode())
-    batch = await asyncio.to_thread(read_batch, file, pack_of(call.site.client), name=upload.name)
+    batch = await asyncio.to_thread(read_batch, file, tools_of(call.site.client), name=upload.name)
 
     bad = list(batch.bad)
     reason = "the server chooses it: remove this field"

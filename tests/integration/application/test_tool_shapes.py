@@ -150,7 +150,7 @@ class Thing(Frozen):
     what: str
 
 
-def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
+def test_a_tool_of_a_toolset_works_in_a_graph(sagas: Countermand) -> None:
     held: dict[str, Thing | None] = {}
 
     def put_back(call_key: str) -> None:

@@ -1,6 +1,6 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
-"""SQL tools and a pack's tools go into a graph as they are, and MCP tools once they are declared."""
+"""SQL tools and a toolset's tools go into a graph as they are, and MCP tools once they are declared."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager

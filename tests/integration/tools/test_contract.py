@@ -21,7 +21,7 @@ from tests.support.contract import check_tool
 HOST = "shop.example.com"
 
 OURS = list(DEMO.values())
-"""The tools of the demo pack; other tests declare more tools in this process."""
+"""The tools of the demo toolset; other tests declare more tools in this process."""
 
 
 def _call(name: str) -> StepContext:

@@ -4,7 +4,7 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.messages.tool import tool_call
 from typing_extensions import override
 
-from countermand.agents.packs import Pack
+from countermand.saga.model.toolset import Toolset
 from order_desk.stub.desk import read_conversation
 from order_desk.stub.model import StubModel
 from order_desk.stub.order_steps import STEPS
@@ -26,4 +26,4 @@ class Cashier(StubModel):
         return AIMessage("", tool_calls=[tool_call(name=name, args=args, id=f"cashier-{len(messages)}")])
 
 
-MODELS = Pack(models={"cashier": lambda _persona: Cashier()})
+MODELS = Toolset(models={"cashier": lambda _persona: Cashier()})

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 from temporalio.client import Client
 
-from countermand import Agent, CountermandPlugin, Team
-from countermand.agents import ChatModel, Pack
+from countermand import Agent, CountermandPlugin, Team, Toolset
+from countermand.agents import ChatModel
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, Talk
 from order_desk.pack import DEMO
@@ -15,9 +15,9 @@ from tests.support.models.desks import built
 
 
 @asynccontextmanager
-async def chat_with(server: Client, model: ChatModel, *tools: str, pack: Pack = DEMO) -> AsyncGenerator[Talk]:
+async def chat_with(server: Client, model: ChatModel, *tools: str, toolset: Toolset = DEMO) -> AsyncGenerator[Talk]:
     team = Team(agents=(Agent(name="desk", instructions="Take orders.", tools=tools, model=model),))
-    plugin = CountermandPlugin(pack)
+    plugin = CountermandPlugin(toolset)
     env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
     async with build_worker(env.client, task_queue=env.task_queue):
-        yield env.chat(graph=built(team, pack))
+        yield env.chat(graph=built(team, toolset))

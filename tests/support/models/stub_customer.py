@@ -9,12 +9,12 @@ from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.agents.context.messages import Notice, as_notice, refusal_message
 from countermand.agents.graphs.turn_middleware import CONFIRMED
-from countermand.agents.packs import load_tools
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments
 from countermand.tools.builtin.toolset import Revoked, RevokeTransaction
+from countermand.tools.loading import load_tools
 from order_desk.cloud import Cluster, LoadBalancer, ProvisionCluster
 from order_desk.dns import DomainRoute, RegisterDomainRoute
 from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock

@@ -7,8 +7,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from typing_extensions import override
 
-from countermand import Agent, Countermand, Team
-from countermand.agents import Pack
+from countermand import Agent, Countermand, Team, Toolset
 from tests.support.own_graphs import Scripted
 from tests.support.providers.slow_bank import SLOW_BANK
 
@@ -26,5 +25,5 @@ class Obedient(Scripted):
 
 DESK = Agent(name="travel", instructions="Go.", tools=(*SLOW_BANK, "revoke_transaction"), model=Obedient(script=()))
 TRAVEL = Team(agents=(DESK,), keep_open=timedelta(hours=1))
-PACK = Pack(SLOW_BANK, graph="tests.support.models.travel:GRAPH")
+TOOLSET = Toolset(SLOW_BANK, graph="tests.support.models.travel:GRAPH")
 GRAPH = TRAVEL.build(Countermand(SLOW_BANK, name="tests"))

@@ -1,4 +1,4 @@
-"""Call the demo packs' tools directly, against the simulated providers, without a saga."""
+"""Call the demo toolsets' tools directly, against the simulated providers, without a saga."""
 
 from collections.abc import Awaitable, Callable
 

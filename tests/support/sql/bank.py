@@ -3,8 +3,7 @@
 from dataclasses import replace
 from datetime import timedelta
 
-from countermand import Execution, Frozen, PlannedStep
-from countermand.agents import Pack
+from countermand import Execution, Frozen, PlannedStep, Toolset
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.providers import pauses
 from tests.support.sql.shop import DATABASE
@@ -62,4 +61,4 @@ def step(tool: str, account: int, amount: int = 0) -> PlannedStep:
     return PlannedStep(tool=tool, args={"account": account, "amount": amount})
 
 
-TOOLS = Pack(add_amount, add_locked, update_balance, set_balance_now, insert_account, insert_card, pauses.TOOLS)
+TOOLS = Toolset(add_amount, add_locked, update_balance, set_balance_now, insert_account, insert_card, pauses.TOOLS)

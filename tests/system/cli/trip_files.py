@@ -11,8 +11,7 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Agent, Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, compensable
-from countermand.agents import Pack
+from countermand import Agent, Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, Toolset, compensable
 from tests.support.models.travel import Obedient
 from tests.support.own_graphs import GO, THREAD, Scripted
 
@@ -35,7 +34,7 @@ def book(what: str) -> str:
     return "booked"
 
 
-PACK = Pack(book, models={"obedient": Obedient(script=())})
+TOOLSET = Toolset(book, models={"obedient": Obedient(script=())})
 TEAM = Team(agents=(Agent(name="travel", instructions="Go.", tools=("book",), model="obedient"),), keep_open=HOUR)
 
 if __name__ == "__main__":

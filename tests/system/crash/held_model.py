@@ -1,4 +1,4 @@
-"""The demo's pack, with a stub model that can be held in the middle of an answer."""
+"""The demo's toolset, with a stub model that can be held in the middle of an answer."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,7 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGenerationChunk
 from typing_extensions import override
 
-from countermand.agents import Pack
+from countermand import Toolset
 from order_desk.pack import DEMO
 from order_desk.stub.model import StubModel
 
@@ -31,4 +31,4 @@ class HeldStub(StubModel):
                 await asyncio.Event().wait()
 
 
-PACK = Pack(DEMO, models={"held": lambda file: HeldStub(held=Path(file))})
+TOOLSET = Toolset(DEMO, models={"held": lambda file: HeldStub(held=Path(file))})

@@ -25,7 +25,7 @@ from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Or
 from tests.system.crash.testbed import CrashTestbed
 
 DESK = describe_graph(desk, DEMO.graph_name or "", timedelta(seconds=30), DEMO)
-"""The demo's four agents, which the worker serves as the graph of its pack."""
+"""The demo's four agents, which the worker serves as the graph of its toolset."""
 
 TIME_OUT = timedelta(seconds=4)
 """The run timeout of cases that test it; less than the HTTP timeout of the worker's client."""

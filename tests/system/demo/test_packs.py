@@ -36,7 +36,7 @@ async def keys_of(world: WorldUnderTest, operation: str) -> list[str | None]:
 
 
 def test_every_tool_with_an_effect_is_tested() -> None:
-    # Other tests load more packs into this process.
+    # Other tests load more toolsets into this process.
     ours = list(DEMO.values())
 
     effects = {tool.name for tool in ours if tool.effect is not Effect.READ}

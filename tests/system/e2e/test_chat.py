@@ -139,7 +139,7 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
     commands = Commands(
         tmp_path / "state",
-        {"COUNTERMAND_TOOLS": "tests.support.providers.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())},
+        {"COUNTERMAND_TOOLS": "tests.support.providers.custom_toolset:TOOLS", "PYTHONPATH": str(Path.cwd())},
     )
     (tmp_path / "team.yaml").write_text("agents: [{name: clerk, instructions: Spend., tools: [spend]}]")
 
@@ -147,7 +147,7 @@ async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_pa
 
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (
-        "error: no model is set, and the loaded packs do not have the default one, 'stub': use --model or "
+        "error: no model is set, and the loaded toolsets do not have the default one, 'stub': use --model or "
         "COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH\n"
     )
     assert not commands.folder.exists()

@@ -66,7 +66,7 @@ def test_its_own_tests_pass_from_the_wheel(
         print("", *(line for line in output.splitlines() if line.startswith("plans:") or " passed" in line), sep="\n")  # noqa: T201 - shows which plans ran
 
 
-def test_a_chat_serves_the_tools_of_an_installed_pack(python: Path, tmp_path: Path) -> None:
+def test_a_chat_serves_the_tools_of_an_installed_toolset(python: Path, tmp_path: Path) -> None:
     shop = {
         "RETAIL_DESK_DATABASE": f"sqlite:///{tmp_path}/shop.db",
         "COUNTERMAND_STATE_FOLDER": str(tmp_path / "state"),

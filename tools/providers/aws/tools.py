@@ -1,4 +1,4 @@
-"""The tools of the AWS pack."""
+"""The tools of the AWS toolset."""
 
 from datetime import timedelta
 from functools import partial

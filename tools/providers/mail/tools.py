@@ -1,4 +1,4 @@
-"""The mail pack's tool, and the function by which it sends a message over SMTP, at most once.
+"""The mail toolset's tool, and the function by which it sends a message over SMTP, at most once.
 
 Until the message is handed over, a failure means that nothing was sent. After that, only the server's response says
 whether the message was accepted. If the response is lost, the outcome is unknown, and SMTP has no way to ask. Such a

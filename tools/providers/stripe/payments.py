@@ -1,4 +1,4 @@
-"""Card payments: a hold, its capture, and their undo. The tools of a pack pass their own arguments to these functions.
+"""Card payments: a hold, its capture, and their undo. Tools pass their own arguments to these functions.
 
 Every payment intent and refund carries the key of its step in its metadata, by which it is found without an id.
 

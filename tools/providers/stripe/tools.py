@@ -1,4 +1,4 @@
-"""The tools of the Stripe pack."""
+"""The tools of the Stripe toolset."""
 
 from contextlib import suppress
 from datetime import timedelta

@@ -16,7 +16,6 @@ from countermand.agents.conversation.client import (
     read_session,
 )
 from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.packs import Simulator
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal
@@ -30,6 +29,7 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
+from countermand.saga.model.extensions import Simulator
 from countermand.saga.model.types import ID_PATTERN
 
 
@@ -49,7 +49,7 @@ def chat(
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
-    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a pack.")] = None,
+    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a toolset.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,

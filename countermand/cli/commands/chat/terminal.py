@@ -29,7 +29,6 @@ from countermand.agents.conversation.client import (
     TurnLost,
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
-from countermand.agents.packs import Simulator, SimulatorState, pack_of
 from countermand.agents.turn.messages import TurnResult, describe_later_outcome
 from countermand.cli.commands.chat.display import (
     NOTHING_DONE,
@@ -63,6 +62,7 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.extensions import Simulator, SimulatorState
 from countermand.saga.model.reports import (
     ApprovalRequest,
     PendingStep,
@@ -71,6 +71,7 @@ from countermand.saga.model.reports import (
     SagaState,
     undid_nothing,
 )
+from countermand.saga.model.toolset import tools_of
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report
@@ -174,7 +175,7 @@ class Terminal:
         return COMMITTED
 
     def _greet(self) -> None:
-        examples = pack_of(self._talk.client).examples
+        examples = tools_of(self._talk.client).examples
         if examples:
             self._console.print(f"Say what you need, for example:\n  {examples[0]}", style="dim", soft_wrap=True)
         if self._simulator:

@@ -19,7 +19,6 @@ from rich.text import Text
 from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.packs import Pack
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
@@ -55,6 +54,7 @@ from countermand.cli.terminal.interruption import read_input
 from countermand.runtime.client import options_of
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.policy import in_major_units
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import counted
@@ -194,7 +194,7 @@ async def resume(
     async with temporal_client(settings) as client:
         start = await read_start_state(client, batch)
         task_queue = settings.task_queue
-        # The graph of a pack has no task queue of its own, and needs no check: every worker serves it.
+        # The graph of a toolset has no task queue of its own, and needs no check: every worker serves it.
         if start and start.graph.task_queue:
             _check_graph_is_served(batch, start.graph, responder)
             task_queue = start.graph.task_queue
@@ -398,12 +398,12 @@ def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None
             stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
 
-def _read(file: str, pack: Pack, encoding: str, prompt: str | None) -> Batch:
+def _read(file: str, toolset: Toolset, encoding: str, prompt: str | None) -> Batch:
     try:
         if file == "-":
-            return read_batch(sys.stdin.buffer, pack, name=file, encoding=encoding, prompt=prompt)
+            return read_batch(sys.stdin.buffer, toolset, name=file, encoding=encoding, prompt=prompt)
         with Path(file).open("rb") as source:
-            return read_batch(source, pack, name=file, encoding=encoding, prompt=prompt)
+            return read_batch(source, toolset, name=file, encoding=encoding, prompt=prompt)
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
     except OSError as error:

@@ -7,7 +7,7 @@ from langchain.agents import create_agent
 from countermand import Countermand, Limit, Limits, Policy, abort_transaction
 from countermand.agents import TurnContext, TurnMiddleware, revoke_transaction
 from order_desk.agents import SAGA_RULES
-from order_desk.order_real import PACK
+from order_desk.order_real import TOOLSET
 from order_desk.stub.model import StubModel
 
 _INSTRUCTIONS = f"""\
@@ -35,8 +35,8 @@ POLICY = Policy(
     limits=Limits(tools={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)}),
 )
 
-# The packs of the providers have more tools than an order needs.
-_TOOLS = [tool for tool in PACK.declared if tool.name in {*_READS, *_ORDER}]
+# The toolsets of the providers have more tools than an order needs.
+_TOOLS = [tool for tool in TOOLSET.declared if tool.name in {*_READS, *_ORDER}]
 
 clerk = create_agent(
     StubModel(),
@@ -47,5 +47,5 @@ clerk = create_agent(
     name="order",
 )
 
-sagas = Countermand(PACK, name="order-desk-real")
+sagas = Countermand(TOOLSET, name="order-desk-real")
 desk = sagas.wrap(clerk, policy=POLICY)

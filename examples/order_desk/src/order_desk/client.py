@@ -69,7 +69,7 @@ async def providers_at(url: str) -> AsyncGenerator[None]:
 
 @asynccontextmanager
 async def configured_providers() -> AsyncGenerator[None]:
-    """The pack's lifespan: the providers of ``providers_at`` around it, of the embedded servers, or of the settings."""
+    """The lifespan: the providers of ``providers_at`` around it, of the embedded servers, or of the settings."""
     if _providers.get() is not None:
         yield
         return

@@ -1,6 +1,6 @@
 """The demo's order on real providers: Stripe, AWS and SMTP.
 
-Prices and amounts come from the quote, as in the demo: these tools take its id, and pass the rest to the packs.
+Prices and amounts come from the quote, as in the demo: these tools take its id, and pass the rest to the toolsets.
 """
 
 from datetime import timedelta
@@ -18,11 +18,11 @@ from countermand import (
     Monitoring,
     Pending,
     StepContext,
+    Toolset,
     Undone,
     compensable,
     irreversible,
 )
-from countermand.agents import Pack
 from countermand.tools.providers.aws import TOOLS as AWS
 from countermand.tools.providers.aws import Instances, Launch, find_launch, launch, list_instances, terminate
 from countermand.tools.providers.mail import TOOLS as MAIL
@@ -128,7 +128,7 @@ async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     return await send(call, to=message.to[0], subject=message.subject, body=message.body)
 
 
-PACK = Pack(
+TOOLSET = Toolset(
     DEMO,
     AWS,
     MAIL,

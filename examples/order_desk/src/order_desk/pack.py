@@ -1,10 +1,11 @@
-"""The demo pack: its tools, graph, stub model and batch record."""
+"""The demo toolset: its tools, graph, stub model and batch record."""
 
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from countermand.agents import BatchRecord, Pack
+from countermand import Toolset
+from countermand.agents import BatchRecord
 from order_desk import cloud, dns, inventory, mail, payments
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for
@@ -26,13 +27,13 @@ class OrderLine(BatchRecord, inventory.QuoteOrder):
 
 def make_stub(persona: str) -> "BaseChatModel":
     """Create the stub model; see ``order_desk.stub.model.make_stub``."""
-    # Clients load this pack too, and the stub needs LangChain's chat models, which are slow to load.
+    # Clients load this toolset too, and the stub needs LangChain's chat models, which are slow to load.
     from order_desk.stub import model  # noqa: PLC0415
 
     return model.make_stub(persona)
 
 
-DEMO = Pack(
+DEMO = Toolset(
     cloud.provision_cluster,
     cloud.create_load_balancer,
     dns.look_up_domain,

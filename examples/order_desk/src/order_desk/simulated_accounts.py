@@ -1,6 +1,6 @@
-"""Connects the packs of real providers to the simulated ones.
+"""Connects the toolsets of real providers to the simulated ones.
 
-Name ``ACCOUNTS`` in ``COUNTERMAND_TOOLS``, with the packs; without it they use the accounts in the environment.
+Name ``ACCOUNTS`` in ``COUNTERMAND_TOOLS``, with the toolsets; without it they use the accounts in the environment.
 """
 
 from collections.abc import AsyncGenerator

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.packs import load_tools
 from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Release, collect
@@ -17,6 +16,7 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
+from countermand.tools.loading import load_tools
 from tests.support.servers.namespaces import new_namespace
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 

@@ -13,10 +13,10 @@ from pydantic import JsonValue
 
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.packs import load_tools
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import Talk
+from countermand.tools.loading import load_tools
 from order_desk.cloud import CreateLoadBalancer, create_load_balancer
 from order_desk.payments import CapturePayment, capture_payment
 from order_desk.testing import DemoEnv

@@ -17,12 +17,12 @@ from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
-from tests.support.models.travel import GRAPH, PACK
+from tests.support.models.travel import GRAPH, TOOLSET
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve
 from tests.support.servers.web_shop import Shop
 
-SERVED = PACK
+SERVED = TOOLSET
 
 
 async def test_an_open_order_is_approved_and_stopped(

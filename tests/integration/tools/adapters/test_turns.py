@@ -172,7 +172,7 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
 
 
 def with_unknown_tool(env: DemoEnv) -> ServedGraph:
-    """The default graph as a client describes it that has loaded another pack than the worker."""
+    """The default graph as a client describes it that has loaded another toolset than the worker."""
     served = env.serve()
     return served.model_copy(update={"tools": (*served.tools, "wire_money")})
 
@@ -180,5 +180,5 @@ def with_unknown_tool(env: DemoEnv) -> ServedGraph:
 async def test_a_session_rejects_a_graph_with_an_unknown_tool(saga_env: DemoEnv) -> None:
     talk = Talk(replace(saga_env.chat().chat, graph=with_unknown_tool(saga_env)))
 
-    with pytest.raises(ToolNotServed, match=r"unknown tool 'wire_money': load the pack .* COUNTERMAND_TOOLS="):
+    with pytest.raises(ToolNotServed, match=r"unknown tool 'wire_money': load the toolset .* COUNTERMAND_TOOLS="):
         await talk.say("Do it")

@@ -1,4 +1,4 @@
-"""The packs of real providers, connected to the simulated ones."""
+"""The toolsets of real providers, connected to the simulated ones."""
 
 from collections.abc import AsyncGenerator
 from dataclasses import replace
@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from countermand.saga.model.toolset import Toolset
 from order_desk.client import providers_at
-from order_desk.order_real import PACK
+from order_desk.order_real import TOOLSET
 from order_desk.pack import DEMO
 from order_desk.simulated_accounts import ACCOUNTS
 from order_desk.testing import DemoEnv, WorldUnderTest
@@ -21,7 +21,7 @@ SHORT = timedelta(seconds=4)
 
 @pytest.fixture(scope="session")
 def real_tools() -> Toolset:
-    real = [tool for tool in PACK.values() if tool.name not in DEMO]
+    real = [tool for tool in TOOLSET.values() if tool.name not in DEMO]
     return Toolset(
         *(
             replace(

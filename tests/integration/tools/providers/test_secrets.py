@@ -18,7 +18,7 @@ from countermand.tools.providers.mail.tools import use_account as use_mail
 from countermand.tools.providers.stripe.connection import StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_stripe
 from order_desk import simulated_accounts as simulated
-from order_desk.order_real import PACK
+from order_desk.order_real import TOOLSET
 from order_desk.testing import DemoEnv, WorldUnderTest
 from order_desk.world.wires.routes import AWS, STRIPE
 from order_desk.world.wires.smtp import PASSWORD
@@ -59,7 +59,7 @@ async def audited(saga_env: DemoEnv, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
 
 @pytest.fixture(autouse=True)
 async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[None]:
-    """The packs read the environment, as in production, and find the simulated providers there."""
+    """The toolsets read the environment, as in production, and find the simulated providers there."""
     mail = await simulated.mail_account()
     environment = {
         "STRIPE_API_KEY": simulated.API_KEY,
@@ -129,7 +129,7 @@ async def test_no_error_repeats_a_credential_with_a_line_end(
     monkeypatch.setenv("SMTP_PASSWORD", f"{PASSWORD}\n")
     errors: dict[str, str] = {}
     for step in (HOLD, LAUNCH, MAIL):
-        tool = PACK[step.tool]
+        tool = TOOLSET[step.tool]
         try:
             # Another region, because clients keep their credentials.
             with use_aws(lambda: AwsAccount(region="eu-west-1")):

@@ -10,10 +10,10 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.testing.env import SagaEnv
 from tests.support.contexts import settled_context
 from tests.support.models.desks import built
-from tests.support.models.travel import GRAPH, PACK, TRAVEL
+from tests.support.models.travel import GRAPH, TOOLSET, TRAVEL
 from tests.support.providers.slow_bank import BOOKS, Books
 
-SERVED = PACK
+SERVED = TOOLSET
 
 
 async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None:
@@ -39,7 +39,7 @@ async def test_a_saga_of_several_messages_commits_and_can_be_revoked(saga_env: S
 
 async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv) -> None:
     impatient = TRAVEL.model_copy(update={"keep_open": timedelta(seconds=0.2)})
-    talk = saga_env.chat(graph=built(impatient, PACK))
+    talk = saga_env.chat(graph=built(impatient, TOOLSET))
     saga_id = (await talk.say("book_item:flight")).saga.id
     await saga_env.client.get_workflow_handle(saga_id).result()
 

@@ -16,8 +16,7 @@ from pydantic import BaseModel, Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import SagaState, StepContext, read_only
-from countermand.agents import Pack
+from countermand import SagaState, StepContext, Toolset, read_only
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER
@@ -108,7 +107,7 @@ async def test_a_message_that_exceeds_the_window_fails_only_its_own_turn(tempora
 
 async def test_a_result_that_exceeds_the_window_is_summarized_for_the_model(temporal_local: Client) -> None:
     model = Forgetful(window=3_000)
-    async with chat_with(temporal_local, model, "read_manual", pack=Pack(read_manual)) as talk:
+    async with chat_with(temporal_local, model, "read_manual", toolset=Toolset(read_manual)) as talk:
         turn = await talk.say("read")
 
     assert (turn.text.endswith("Noted."), turn.saga.state) == (True, SagaState.COMMITTED)

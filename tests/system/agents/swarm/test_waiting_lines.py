@@ -7,10 +7,10 @@ from countermand.agents.swarm.state import SwarmState, status_of
 from countermand.operations import Completion, complete
 from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
-from tests.support.models.travel import GRAPH, PACK
+from tests.support.models.travel import GRAPH, TOOLSET
 from tests.support.providers.slow_bank import awaited
 
-SERVED = PACK
+SERVED = TOOLSET
 
 
 async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:

@@ -10,8 +10,7 @@ from pydantic import Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Agent, CountermandPlugin, Team
-from countermand.agents import Pack
+from countermand import Agent, CountermandPlugin, Team, Toolset
 from countermand.agents.models.scripted import OfflineModel
 from countermand.cache.connection import Connection, SharedRate
 from countermand.runtime.worker import build_worker
@@ -38,7 +37,7 @@ async def test_the_graphs_of_several_workers_share_the_rate(temporal_local: Clie
         )
         envs: list[SagaEnv] = []
         for number in range(3):
-            plugin = CountermandPlugin(Pack())
+            plugin = CountermandPlugin(Toolset())
             plugin.graphs.model_rate = SharedRate(redis, "models", per_second=1)
             client = Client(temporal_local.service_client, namespace=temporal_local.namespace, plugins=[plugin])
             envs.append(SagaEnv(client, f"rated-{number}"))

@@ -11,7 +11,7 @@ from countermand.testing import Fault, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from order_desk.agent_real import desk
-from order_desk.order_real import PACK
+from order_desk.order_real import TOOLSET
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.providers.tool_calls import a_call
@@ -151,7 +151,7 @@ async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: DemoEnv, full: 
 async def test_the_order_leaves_nothing_wherever_it_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
-    tools = Toolset(PACK["quote_order"], real_tools)
+    tools = Toolset(TOOLSET["quote_order"], real_tools)
     steps, faults = (UNTIL_THE_MAIL, [*Fault]) if full else (UNTIL_THE_MAIL[:3], [Fault.LATE_REQUEST, Fault.KILL])
 
     report = await check_plan(world, tools, *steps, faults=faults)

@@ -6,8 +6,8 @@ from textwrap import dedent
 
 import pytest
 
-from countermand.agents.packs import load_tools
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.tools.loading import load_tools
 
 MODULE = """
     from countermand.saga.model.types import Frozen, StepContext
@@ -53,7 +53,7 @@ def _on_the_path(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 BUILTIN = {"revoke_transaction", "reserve_limit", "run_plan_script", "run_script", "extend_model_budget"}
 
 
-def test_an_installed_package_registers_its_tools_and_replaces_the_demo_pack() -> None:
+def test_an_installed_package_registers_its_tools_and_replaces_the_demo_toolset() -> None:
     assert set(load_tools()) == {"look_at_shelf", *BUILTIN}
 
 
@@ -63,7 +63,7 @@ def test_the_setting_loads_more_modules() -> None:
     assert sorted(names) == sorted({"look_at_shelf", "look_again", *BUILTIN})
 
 
-def test_the_demo_pack_can_be_loaded_with_other_packs_by_name() -> None:
+def test_the_demo_toolset_can_be_loaded_with_other_toolsets_by_name() -> None:
     assert {"look_at_shelf", "quote_order"} <= set(load_tools("order_desk.pack:DEMO"))
 
 

@@ -1,4 +1,4 @@
-"""Toolsets and packs combine, and reject whatever would make a name ambiguous."""
+"""Toolsets combine, and reject whatever would make a name ambiguous."""
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from countermand import Toolset
-from countermand.agents import Pack
 from countermand.saga.model.errors import ToolDeclarationError
 from tests.support.providers.account_tools import CHARGES
 
@@ -23,13 +22,13 @@ def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
         Toolset(CHARGES["a"], replace(CHARGES["b"], name="refund_account", undo_name="other"))
 
 
-def test_a_pack_has_its_own_graph_or_else_that_of_its_first_member() -> None:
-    first = Pack(graph="first:agent")
+def test_a_toolset_has_its_own_graph_or_else_that_of_its_first_member() -> None:
+    first = Toolset(graph="first:agent")
 
-    assert Pack(Pack(), first, Pack(graph="second:agent")).graph == "first:agent"
-    assert Pack(first, graph="own:agent").graph == "own:agent"
+    assert Toolset(Toolset(), first, Toolset(graph="second:agent")).graph == "first:agent"
+    assert Toolset(first, graph="own:agent").graph == "own:agent"
     with pytest.raises(ToolDeclarationError, match="name it as module:attribute"):
-        Pack(graph="agent")
+        Toolset(graph="agent")
 
 
 async def test_a_lifespan_is_entered_once_however_often_it_is_included() -> None:

@@ -101,6 +101,6 @@ REAL_STEPS: Mapping[str, OrderStep] = {
     "capture_card_payment": OrderStep(("await_load_balancer",), _real_capture),
     "mail_confirmation": OrderStep(("capture_card_payment",), _quote),
 }
-"""The same order with the packs of real providers."""
+"""The same order with the toolsets of real providers."""
 
 _ONLY_REAL = REAL_STEPS.keys() - STEPS.keys()

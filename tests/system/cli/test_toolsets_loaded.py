@@ -1,4 +1,4 @@
-"""Every command that reads a ledger loads custom packs, and names a tool whose pack is missing."""
+"""Every command that reads a ledger loads custom toolsets, and names a tool whose toolset is missing."""
 
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
@@ -19,12 +19,12 @@ from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.commands import CommandResult, Commands
-from tests.support.providers import custom_pack
+from tests.support.providers import custom_toolset
 from tests.support.servers.namespaces import new_namespace
 
-PACK = "tests.support.providers.custom_pack:TOOLS"
+TOOLSET = "tests.support.providers.custom_toolset:TOOLS"
 MISSING = (
-    "unknown tool 'spend': load the pack that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
+    "unknown tool 'spend': load the toolset that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
     "installing it, for the worker and for this command"
 )
 NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
@@ -32,7 +32,7 @@ NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 
 @dataclass(frozen=True)
 class Sagas:
-    """Sagas that called a tool of the pack: one committed, one with a residual, one terminated."""
+    """Sagas that called a tool of the toolset: one committed, one with a residual, one terminated."""
 
     env: DemoEnv
     folder: Path
@@ -41,7 +41,7 @@ class Sagas:
     terminated: str
 
     async def run(self, *arguments: str, **environment: str) -> CommandResult:
-        """Run a command, by default without the pack."""
+        """Run a command, by default without the toolset."""
         client = self.env.client
         settings = {
             "COUNTERMAND_TEMPORAL_HOST": client.service_client.config.target_host,
@@ -61,18 +61,18 @@ async def pay(env: DemoEnv, account: str, *others: PlannedStep) -> str:
 
 @pytest.fixture
 async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[Sagas]:
-    custom_pack.paid_keys.clear()
-    custom_pack.closed_accounts.clear()
+    custom_toolset.paid_keys.clear()
+    custom_toolset.closed_accounts.clear()
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
     await register_search_attributes(client)
     env = DemoEnv(client=client, task_queue=client.namespace, world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         committed = await pay(env, "ada")
-        custom_pack.closed_accounts.add("grace")
+        custom_toolset.closed_accounts.add("grace")
         with_residual = await pay(env, "grace", NO_SUCH)
         for saga_id in (committed, with_residual):
             await client.get_workflow_handle(saga_id).result()
-        custom_pack.closed_accounts.clear()
+        custom_toolset.closed_accounts.clear()
         await world.fault("inventory.reserve", "hang")
         await world.fault("inventory.get_quote", "hang")
         terminated = await pay(env, "eve", NO_SUCH)
@@ -86,12 +86,12 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
         yield Sagas(env, tmp_path / "state", committed, with_residual, terminated)
 
 
-async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_nothing(
+async def test_without_the_toolset_each_command_names_the_missing_tool_and_changes_nothing(
     sagas: Sagas, tmp_path: Path
 ) -> None:
     file = tmp_path / "history.json"
     (await export_histories(sagas.env.client, sagas.committed)).save(file)
-    before = set(custom_pack.paid_keys)
+    before = set(custom_toolset.paid_keys)
 
     for command in (
         ("saga", "revoke", sagas.committed),
@@ -107,14 +107,14 @@ async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_
     assert (elsewhere.code, sagas.env.task_queue in elsewhere.out) == (0, True)
     recovered = await sagas.run("saga", "recover", "--saga", sagas.terminated, "--json")
     assert (recovered.code, "unknown tool 'spend'" in recovered.out) == (1, True)
-    assert custom_pack.paid_keys == before
+    assert custom_toolset.paid_keys == before
 
 
-async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Sagas, tmp_path: Path) -> None:
+async def test_with_the_toolset_in_countermand_tools_each_command_works(sagas: Sagas, tmp_path: Path) -> None:
     file = str(tmp_path / "history.json")
 
     async def run(*command: str) -> CommandResult:
-        return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{PACK}")
+        return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{TOOLSET}")
 
     recorded = await run("history", "export", sagas.committed, "-o", file)
     checked = await run("history", "replay", file)
@@ -127,16 +127,16 @@ async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Saga
     assert (recorded.code, checked.code, resolved.code, recovered.code) == (0, 0, 0, 0)
     assert compared.code in {0, 4}
     assert revoked.out == f"{sagas.committed}: {SagaState.COMPENSATED}\n"
-    assert custom_pack.paid_keys == set()
+    assert custom_toolset.paid_keys == set()
 
 
-async def test_with_the_pack_installed_as_an_entry_point_a_saga_is_revoked(sagas: Sagas, tmp_path: Path) -> None:
+async def test_with_the_toolset_installed_as_an_entry_point_a_saga_is_revoked(sagas: Sagas, tmp_path: Path) -> None:
     installed = tmp_path / "pocket-1.0.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: pocket\nVersion: 1.0\n")
-    (installed / "entry_points.txt").write_text(f"[countermand.tools]\npocket = {PACK}\n")
+    (installed / "entry_points.txt").write_text(f"[countermand.tools]\npocket = {TOOLSET}\n")
 
     revoked = await sagas.run("saga", "revoke", sagas.committed, PYTHONPATH=str(tmp_path))
 
     assert (revoked.out, revoked.err) == (f"{sagas.committed}: {SagaState.COMPENSATED}\n", "")
-    assert f"{sagas.committed}:1" not in map(without_execution, custom_pack.paid_keys)
+    assert f"{sagas.committed}:1" not in map(without_execution, custom_toolset.paid_keys)

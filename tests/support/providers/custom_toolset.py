@@ -1,4 +1,4 @@
-"""A custom pack as a user would write it, with its ledger in memory."""
+"""A custom toolset as a user would write it, with its ledger in memory."""
 
 from pydantic import Field
 
