@@ -14,15 +14,27 @@ from datetime import timedelta
 from pathlib import Path
 from statistics import median
 from time import perf_counter
+from uuid import uuid4
 
 from keys import create_keys
 from sqlalchemy import create_engine
+from temporalio.client import Client
 
-from countermand import CountermandPlugin, Execution, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand import (
+    CountermandPlugin,
+    Execution,
+    Frozen,
+    Plan,
+    PlannedStep,
+    Policy,
+    SagaState,
+    StepContext,
+    Toolset,
+    compensable,
+)
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.worker import build_worker
-from countermand.saga import AuditLog
-from countermand.testing import SagaEnv
+from countermand.saga import AuditLog, PlannedSaga, SagaOptions
 from countermand.testing.servers import temporal_local
 from countermand.tools.sql import Database, Rows, sql_tool
 
@@ -56,33 +68,35 @@ async def locking(_call: StepContext, args: Item) -> Item:
     return args
 
 
-async def seconds_of(env: SagaEnv, *tools: str, no: int = 0) -> float:
+async def seconds_of(client: Client, *tools: str, no: int = 0) -> float:
     """Run one saga."""
     began = perf_counter()
-    report = await env.run_plan(*(PlannedStep(tool=tool, args={"no": no}) for tool in tools))
+    steps = tuple(PlannedStep(tool=tool, args={"no": no}) for tool in tools)
+    plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=SagaOptions(visibility=True))
+    report = await client.execute_workflow(PlannedSaga.run, plan, id=f"saga-{uuid4().hex}", task_queue="bench")
     if report.state is not SagaState.COMMITTED:
         raise SystemExit(f"a saga did not commit: {report.cause}")
     return perf_counter() - began
 
 
-async def throughput(env: SagaEnv, each: int, tool: str, *, hot: bool = False) -> float:
+async def throughput(client: Client, each: int, tool: str, *, hot: bool = False) -> float:
     """Sagas per second. Each stays open for another step after that of the tool."""
 
     async def customer(no: int) -> None:
         for _ in range(each):
-            await seconds_of(env, tool, "ordinary", no=0 if hot else no)
+            await seconds_of(client, tool, "ordinary", no=0 if hot else no)
 
     began = perf_counter()
     await asyncio.gather(*map(customer, range(CONCURRENCY)))
     return CONCURRENCY * each / (perf_counter() - began)
 
 
-async def one_round(env: SagaEnv, size: int, *, order: int) -> dict[str, float]:
+async def one_round(client: Client, size: int, *, order: int) -> dict[str, float]:
     """Measure all pairs; with an ``order`` of -1, the second of a pair comes first."""
-    rates = {hot: await throughput(env, size, "sell", hot=hot) for hot in (True, False)[::order]}
-    by_tool = {tool: await throughput(env, size, tool) for tool in ("locking", "ordinary")[::order]}
+    rates = {hot: await throughput(client, size, "sell", hot=hot) for hot in (True, False)[::order]}
+    by_tool = {tool: await throughput(client, size, tool) for tool in ("locking", "ordinary")[::order]}
     plans = (["ordinary"], ["ordinary"] * 3, ["locking"])
-    samples = [[await seconds_of(env, *plan) for plan in plans] for _ in range(8 * size)]
+    samples = [[await seconds_of(client, *plan) for plan in plans] for _ in range(8 * size)]
     base, longer, locked = (1000 * median(seconds) for seconds in zip(*samples, strict=True))
     step_ms, lock_ms = (longer - base) / 2, locked - base
     return {
@@ -110,10 +124,9 @@ async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[floa
     tools = Toolset(sell, ordinary, locking)
     plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
-        env = SagaEnv(client, "bench")
-        await seconds_of(env, "sell")
-        await throughput(env, 1, "locking")
-        rounds = [await one_round(env, 2 if quick else 6, order=(-1) ** no) for no in range(3 if quick else 6)]
+        await seconds_of(client, "sell")
+        await throughput(client, 1, "locking")
+        rounds = [await one_round(client, 2 if quick else 6, order=(-1) ** no) for no in range(3 if quick else 6)]
     return {name: [round(figures[name], 2) for figures in rounds] for name in rounds[0]}
 
 

@@ -43,7 +43,6 @@ from countermand.saga.model.types import Undone as Undone
 from countermand.saga.model.usage import Budget as Budget
 from countermand.saga.model.usage import ModelBudgets as ModelBudgets
 from countermand.saga.revocation.selection import Selection as Selection
-from countermand.saga.transaction import transaction as transaction
 from countermand.settings import Settings as Settings
 from countermand.settings import SettingsInvalid as SettingsInvalid
 from countermand.tools.decorator import compensable as compensable

@@ -20,9 +20,8 @@ from countermand import (
     Toolset,
     Undone,
     compensable,
-    transaction,
 )
-from countermand.saga import Compensation, SagaOptions
+from countermand.saga import Compensation, SagaOptions, workflow_saga
 from countermand.testing import temporal_skipping
 from countermand.tools import JsonObject, ProbeAnswer
 from order_desk import client
@@ -163,7 +162,7 @@ class AgentTransactionSagaWorkflow:
     async def run(self, order_id: str, amount: float, options: SagaOptions) -> JsonObject:
         """Place the order; ``amount`` is in US dollars."""
         try:
-            async with transaction(options) as saga:
+            async with workflow_saga(options) as saga:
                 await saga.run(charge_payment, ChargePayment(order_id=order_id, amount=round(amount * 100)))
                 server = await saga.run(provision_server, ProvisionServer(order_id=order_id))
                 await saga.run(register_domain, RegisterDomain(order_id=order_id, server_id=server.server_id))

@@ -27,3 +27,4 @@ from countermand.saga.policy.calls import Verdict as Verdict
 from countermand.saga.policy.limits import SessionState as SessionState
 from countermand.saga.recovery.sagas import SagaNotFound as SagaNotFound
 from countermand.saga.transaction import Saga as Saga
+from countermand.saga.transaction import workflow_saga as workflow_saga

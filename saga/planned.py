@@ -34,7 +34,7 @@ from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.recovery.sagas import read_report, read_saga, read_state
 from countermand.saga.requests import Attempt, Request, start_once
-from countermand.saga.transaction import current_guard, transaction
+from countermand.saga.transaction import current_guard, workflow_saga
 
 
 # Not sandboxed, for speed: in Temporal's sandbox, Python runs at a third of its pace.
@@ -46,12 +46,12 @@ class PlannedSaga:
     async def run(self, plan: Plan) -> SagaReport:
         """Run the plan until it is committed or rolled back."""
         try:
-            async with transaction(plan.options, policy=plan.policy, principal=plan.principal) as saga:
+            async with workflow_saga(plan.options, policy=plan.policy, principal=plan.principal) as saga:
                 await run_plan(current_guard(), plan)
         except SagaRolledBack as error:
             return error.report
         # This can't be inside the block. If the saga is cancelled after its pivot and commits all the same, the rest
-        # of the block is skipped, and ``transaction`` raises nothing.
+        # of the block is skipped, and ``workflow_saga`` raises nothing.
         return saga.report()
 
 

@@ -1,7 +1,7 @@
-"""``async with transaction() as saga``: steps of hand-written workflow code as one saga.
+"""``async with workflow_saga() as saga``: steps of hand-written workflow code as one saga.
 
 However the block is left, its saga must end, as committed or as rolled back. ``commit_or_roll_back`` sees to that, for
-these transactions and for those that a client drives: it turns each kind of exception into the cause of a rollback.
+these sagas and for those that a client drives: it turns each kind of exception into the cause of a rollback.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ _current: ContextVar[Guard] = ContextVar("guard")
 
 
 class Saga:
-    """The saga of a ``transaction()`` in your own workflow. Each of its calls is checked against its policy.
+    """The saga of a ``workflow_saga()`` in your own workflow. Each of its calls is checked against its policy.
 
     Attributes:
         id: The id of its workflow.
@@ -91,7 +91,7 @@ class Saga:
 
 
 @asynccontextmanager
-async def transaction(
+async def workflow_saga(
     options: SagaOptions | None = None,
     *,
     policy: Policy | None = None,
@@ -123,7 +123,7 @@ async def transaction(
         class Trip:
             @workflow.run
             async def run(self, flight: Flight) -> SagaReport:
-                async with transaction(principal=Principal(user="ada")) as saga:
+                async with workflow_saga(principal=Principal(user="ada")) as saga:
                     await saga.run(reserve_seat, flight)
                 return saga.report()
     """
@@ -135,11 +135,11 @@ async def transaction(
 
 
 def current_guard() -> Guard:
-    """The guard of the ``transaction`` around the caller. Raises ``ApplicationError`` if there is none."""
+    """The guard of the ``workflow_saga`` around the caller. Raises ``ApplicationError`` if there is none."""
     guard = _current.get(None)
     if guard is None:
         raise ApplicationError(
-            "the call is outside a transaction: run the agent inside 'async with transaction()'",
+            "the call is outside a transaction: run the agent inside 'async with workflow_saga()'",
             type="NoTransaction",
             non_retryable=True,
         )
@@ -148,7 +148,7 @@ def current_guard() -> Guard:
 
 @asynccontextmanager
 async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
-    """Commit the guard's saga when the body ends, or roll it back if the body raises. Raises as ``transaction``."""
+    """Commit the guard's saga when the body ends, or roll it back if it raises. Raises as ``workflow_saga``."""
     # The first saga's handler stays registered after its end.
     has_had_saga = workflow.get_query_handler(STATUS) is not None
     if has_had_saga:

@@ -170,14 +170,6 @@ _add_command(
     """,
 )
 _add_command(
-    "history:history",
-    _DEVELOP,
-    """Export a saga's Temporal histories, and replay them to see that new code breaks no running saga.
-
-    Example: countermand history replay histories/*.json
-    """,
-)
-_add_command(
     "cluster:admin",
     _RUN_SERVERS,
     """Administer a cluster: set it up, declare a restore, create tokens, erase a user, or decrypt payloads.

@@ -1,6 +1,6 @@
 """The public API for tests of agents and tools: real servers, scripted models, injected faults and replays.
 
-pytest finds the fixtures (``sagas``, ``replay``, ``saga_env``, ``script``) by itself.
+pytest finds the fixtures (``sagas``, ``replay``, ``script``) by itself.
 """
 
 from countermand._imports import exports

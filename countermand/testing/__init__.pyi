@@ -16,8 +16,6 @@ from countermand.testing.checking import Trial as Trial
 from countermand.testing.checking import acheck as acheck
 from countermand.testing.checking import check as check
 from countermand.testing.databases import database_rows as database_rows
-from countermand.testing.env import SagaEnv as SagaEnv
-from countermand.testing.env import Talk as Talk
 from countermand.testing.faults import Fault as Fault
 from countermand.testing.isolation import isolated as isolated
 from countermand.testing.replay.run import replay_bundle as replay_bundle

@@ -11,8 +11,7 @@ import os
 import shutil
 import tempfile
 import uuid
-from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import suppress
+from collections.abc import Callable, Generator
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, cast
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from countermand.agents.models.scripted import ScriptStep
     from countermand.application.client import Countermand
     from countermand.saga.model.toolset import Toolset
-    from countermand.testing.env import SagaEnv
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -128,50 +126,3 @@ def script(tmp_path: Path, _offline_models: None) -> Callable[..., str]:
         return f"script:{path}"
 
     return write
-
-
-@pytest.fixture
-def saga_env(request: pytest.FixtureRequest, _offline_models: None) -> "SagaEnv":
-    """An empty namespace and a worker, for an async test. Afterwards, every history is replayed without the cache."""
-    # The worker must run on the test's event loop, which depends on the plugin that runs the test.
-    if "anyio_backend" in request.fixturenames:
-        return request.getfixturevalue("_anyio_env")
-    if not request.config.pluginmanager.has_plugin("asyncio"):
-        pytest.fail("saga_env needs an async test: mark it 'anyio', or install pytest-asyncio", pytrace=False)
-    marker = cast("pytest.Item", request.node).get_closest_marker("asyncio")
-    marked_scope = marker.kwargs.get("loop_scope") if marker else None
-    scope = marked_scope or request.config.getini("asyncio_default_test_loop_scope")
-    return request.getfixturevalue(f"_{scope}_env")
-
-
-def _new_env() -> "Callable[[Toolset], AsyncGenerator[SagaEnv]]":
-    """Create a new fixture function. Each loop scope needs its own, as pytest-asyncio stores the scope on it."""
-
-    async def env(toolset: "Toolset") -> "AsyncGenerator[SagaEnv]":
-        from temporalio.client import Client
-
-        from countermand.runtime.plugin import CountermandPlugin
-        from countermand.runtime.worker import build_worker
-        from countermand.testing.env import SagaEnv, replay_all
-        from countermand.testing.servers import new_namespace
-
-        host, namespace = new_namespace()
-        client = await Client.connect(host, namespace=namespace, plugins=[CountermandPlugin(toolset)])
-        async with build_worker(client, task_queue=namespace):
-            yield SagaEnv(client=client, task_queue=namespace)
-        await replay_all(client, namespace)
-
-    return env
-
-
-_anyio_env = pytest.fixture(_new_env())
-
-with suppress(ImportError):
-    import pytest_asyncio
-
-    # ``saga_env`` chooses one of these by its name.
-    _function_env = pytest_asyncio.fixture(_new_env(), loop_scope="function")
-    _class_env = pytest_asyncio.fixture(_new_env(), loop_scope="class")
-    _module_env = pytest_asyncio.fixture(_new_env(), loop_scope="module")
-    _package_env = pytest_asyncio.fixture(_new_env(), loop_scope="package")
-    _session_env = pytest_asyncio.fixture(_new_env(), loop_scope="session")

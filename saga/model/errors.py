@@ -268,7 +268,7 @@ class Overloaded(CountermandError, RuntimeError):
 
 
 class SagaFailed(CountermandError):
-    """The saga can take no further steps. Let this error leave the ``transaction()`` block, which then rolls back.
+    """The saga can take no further steps. Let this error leave the saga's ``with`` block, which then rolls back.
 
     Attributes:
         cause: Why it failed.

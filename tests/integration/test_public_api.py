@@ -20,7 +20,7 @@ PUBLIC = {
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal Probed SagaReport
         SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused ToolUnavailable Toolset
         TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only
-        restorable transaction
+        restorable
     """,
     "countermand.agents": """
         Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable
@@ -34,6 +34,7 @@ PUBLIC = {
         ApprovalRequest AuditLog Cause CauseKind Compensation Conflict Difference LockWait ModelCost NoTransaction
         Outcome PendingStep PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaNotFound
         SagaOptions SessionState StepReport TemporalUnreachable ToolMissing Usage Used Verdict served_tools
+        workflow_saga
     """,
     "countermand.tools": """
         Declared Decorator Effect EffectOptions EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
@@ -58,8 +59,8 @@ PUBLIC = {
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        GraphTurn CheckFailed CheckReport Expect Fault RawCall SagaEnv Trial database_rows replay_bundle
-        ScriptCall ScriptStep ScriptedModel Talk acheck check isolated load_model load_tools
+        GraphTurn CheckFailed CheckReport Expect Fault RawCall Trial database_rows replay_bundle
+        ScriptCall ScriptStep ScriptedModel acheck check isolated load_model load_tools
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
         OfflineModel simulator_url
     """,
@@ -102,9 +103,6 @@ OPAQUE = {
 
 GIVEN = {
     "Conversation.__init__",
-    "Talk",
-    "Talk.__init__",
-    "Talk.begin",
     "Rows.__init__",
     "Saga.__init__",
     "TransactionBlock.__init__",

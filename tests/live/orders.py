@@ -13,8 +13,8 @@ import pytest
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
 from order_desk.agents import desk
-from order_desk.testing import DemoEnv
 from tests.support.models.desks import WHOLE_ORDERS
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."

@@ -1,6 +1,6 @@
 """Check that recorded sagas are paths of the model: ``python -m tests.protocol.check_history FILE...``.
 
-A file comes from ``countermand history export`` or ``temporal workflow show --output json``.
+A file comes from ``export_histories`` or ``temporal workflow show --output json``.
 ``COUNTERMAND_TOOLS`` names its tools.
 """
 
@@ -14,9 +14,9 @@ from temporalio.client import WorkflowHistory
 from countermand.runtime.client import configured_converter
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings
-from countermand.testing.histories.files import load_histories
 from countermand.tools.loading import load_tools
 from tests.protocol.history import check_history
+from tests.support.histories.files import load_histories
 
 
 async def check_files(paths: Iterable[Path]) -> int:

@@ -6,7 +6,7 @@ from tests.support.changed_tree import Change
 
 
 class Break(BaseModel):
-    """A change of workflow code, and the difference that ``history replay`` must report for a recorded history."""
+    """A change of workflow code, and the difference that ``find_divergences`` must report for a history."""
 
     model_config = ConfigDict(frozen=True)
 

@@ -13,10 +13,10 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.testing import CheckReport, Fault, acheck
-from countermand.testing.env import Steps, replay_all
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import ACCOUNTS
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv, Steps, replay_all
 
 
 @asynccontextmanager

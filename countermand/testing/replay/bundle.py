@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Literal, Self, cast
 
 from langchain_core.messages import ToolMessage
-from pydantic import JsonValue, ValidationError
+from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand._files import reading_file
@@ -23,7 +23,6 @@ from countermand.saga.model.types import ANONYMOUS, Frozen, JsonObject, Outcome,
 from countermand.saga.model.values import EXACT_VALUE, load, violation
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.histories.files import SagaHistories
 from countermand.testing.replacements import Replacements
 from countermand.tools.langchain.results import ExternalResult
 
@@ -189,10 +188,7 @@ def load_bundle(path: Path) -> Bundle:
     if path.exists() and not path.is_file():
         raise _invalid(f"{name}: not a regular file")
     with reading_file(name, _invalid):
-        text = path.read_text("utf-8")
-        if _is_history_file(text):
-            raise BundleInvalid(f"{name}: this file has Temporal's histories: use 'countermand history replay'")
-        bundle = Bundle.model_validate_json(text)
+        bundle = Bundle.model_validate_json(path.read_text("utf-8"))
     if problem := next(_problems(bundle), None):
         raise _invalid(f"{name}: {problem}")
     return bundle
@@ -200,14 +196,6 @@ def load_bundle(path: Path) -> Bundle:
 
 def _invalid(problem: str) -> BundleInvalid:
     return BundleInvalid(f"{as_one_line(problem)}. 'countermand replay record' writes a bundle")
-
-
-def _is_history_file(text: str) -> bool:
-    try:
-        SagaHistories.model_validate_json(text)
-    except ValidationError:
-        return False
-    return True
 
 
 def _problems(bundle: Bundle) -> Iterator[str]:

@@ -3,24 +3,20 @@
 from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
-from langgraph.pregel import Pregel
 from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 import retail_desk
 from countermand import Countermand, Team
+from countermand.agents import ServedGraph
 from countermand.testing import database_rows
 from retail_desk.desk import SHOP
 from retail_desk.schema import TABLES
 from retail_desk.seed import fill
-from retail_desk.tools import TOOLS
 
 from .cases import ALL, SHARED, SMALL_SET
-
-Graph = Pregel[Any, Any, Any, Any]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -85,10 +81,10 @@ def team() -> Team:
     return Team.load(Path(retail_desk.__file__).with_name("team.yaml"))
 
 
-@pytest.fixture(scope="session")
-def desk(team: Team) -> Graph:
-    """The team's graph."""
-    return team.build(Countermand(TOOLS, name="retail"))
+@pytest.fixture
+def desk(sagas: Countermand, team: Team) -> ServedGraph:
+    """The team's graph, served by this test's application."""
+    return sagas.serve(team.build(sagas), name="desk")
 
 
 @pytest.fixture(scope="session")

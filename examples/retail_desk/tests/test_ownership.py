@@ -4,11 +4,10 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import Principal
-from countermand.testing import SagaEnv, ScriptCall, ScriptStep
+from countermand import Countermand, Principal
+from countermand.agents import ServedGraph
+from countermand.testing import ScriptCall, ScriptStep
 from retail_desk.desk import owns_order
-
-from .conftest import Graph
 
 pytestmark = pytest.mark.usefixtures("small_shop")
 
@@ -16,7 +15,7 @@ ADA, HER_ORDER, ANOTHER_ORDER = "ada_byron_1001", "#W1000001", "#W1000004"
 
 
 async def test_an_identified_customer_may_name_only_her_own_order(
-    saga_env: SagaEnv, desk: Graph, script: Callable[..., str]
+    sagas: Countermand, desk: ServedGraph, script: Callable[..., str]
 ) -> None:
     identify = ScriptCall(tool="find_user_id_by_email", args={"email": "ada@example.com"})
     lookups = [ScriptCall(tool="get_order_details", args={"order_id": order}) for order in (ANOTHER_ORDER, HER_ORDER)]
@@ -24,7 +23,7 @@ async def test_an_identified_customer_may_name_only_her_own_order(
     steps = [ScriptStep(calls=(call,)) for call in (identify, *lookups)]
     model = script(*steps, ScriptStep(say="Found one."))
 
-    turn = await (await saga_env.start_turn("Where are my orders?", model=model, graph=desk)).result()
+    turn = await sagas.chat(desk, model=model).asay("Where are my orders?", confirmed=True)
 
     assert [verdict.verdict for verdict in turn.verdicts] == ["allowed", "refused", "allowed"]
 

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 from countermand import Countermand, SagaState, Team
-from countermand.agents import TurnResult
+from countermand.agents import ServedGraph, TurnResult
 from countermand.saga import Compensation
-from countermand.testing import CheckFailed, Fault, SagaEnv, ScriptStep, check
+from countermand.testing import CheckFailed, Fault, ScriptStep, check
 from retail_desk.seed import fill, records
 from retail_desk.tools import TOOLS
 
 from .cases import ALL, SMALL_SET, Cases, Plan
-from .conftest import Graph, Shop, by_row_name
+from .conftest import Shop, by_row_name
 
 MAX_CONCURRENT = 4
 MESSAGE = "Please make the changes we discussed."
@@ -37,12 +37,12 @@ def batches(plans: list[Plan]) -> Iterator[list[Plan]]:
 
 
 @pytest.fixture
-def play(saga_env: SagaEnv, desk: Graph, script: Script) -> Play:
+def play(sagas: Countermand, desk: ServedGraph, script: Script) -> Play:
     """Run the scripts concurrently, each as one saga."""
 
     async def play(*scripts: tuple[ScriptStep, ...]) -> list[TurnResult]:
-        started = [await saga_env.start_turn(MESSAGE, model=script(*steps), graph=desk) for steps in scripts]
-        return list(await asyncio.gather(*(saga.result() for saga in started)))
+        chats = [sagas.chat(desk, model=script(*steps)) for steps in scripts]
+        return list(await asyncio.gather(*(chat.asay(MESSAGE, confirmed=True) for chat in chats)))
 
     return play
 

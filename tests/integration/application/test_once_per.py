@@ -35,12 +35,11 @@ from countermand import (
     compensable,
     irreversible,
     read_only,
-    transaction,
 )
 from countermand.agents.models.scripted import ScriptedModel
 from countermand.operations import Choice, Decision, decide
 from countermand.runtime.audit_log import log_location, open_records
-from countermand.saga import served_tools
+from countermand.saga import served_tools, workflow_saga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.recovery.recover import recover
@@ -70,7 +69,7 @@ class MakeThrice:
     @workflow.run
     async def run(self, what: str) -> SagaReport:
         tool = served_tools()["make_once"]
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(tool, {"what": what})
             await saga.undo_to(0)
             await asyncio.gather(saga.run(tool, {"what": what}), saga.run(tool, {"what": what}))

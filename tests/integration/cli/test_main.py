@@ -168,7 +168,6 @@ def test_a_dry_run_refuses_a_session(capsys: pytest.CaptureFixture[str]) -> None
     [
         (("chat", "-m", "x", "--team"), "--team: team {}: not UTF-8"),
         (("chat", "-m", "x", "--model", "script:"), "--model: script {}: not UTF-8"),
-        (("history", "replay"), "history file {}: not UTF-8"),
         (("replay", "run"), "bundle {}: not UTF-8"),
         (("world", "serve", "--port", "0", "--db"), "--db: {}: file is not a database"),
     ],

@@ -14,11 +14,11 @@ from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import servers
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
+from tests.support.sagas.env import SagaEnv
 
 QUEUE = "golden"
 ORDER = "A small environment in eu-west for ada@example.com at ada.example.dev, please"

@@ -17,7 +17,6 @@ from countermand import Countermand, SagaRolledBack
 from countermand.agents.calls.recorder import read_runs
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, trust
-from countermand.testing.histories.files import SagaHistories, export_histories
 from countermand.testing.replay.bundle import make_bundle
 from countermand.testing.servers import until
 from tests.integration.compatibility.deployment import (
@@ -34,6 +33,7 @@ from tests.integration.compatibility.frozen import MANIFEST, checksum, manifest_
 from tests.integration.compatibility.interface import interface
 from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
 from tests.integration.compatibility.travel import AGENCY, CENTURY, thread
+from tests.support.histories.files import SagaHistories, export_histories
 from tests.support.own_graphs import settings_for
 
 MESSAGES = {

@@ -41,11 +41,12 @@ from countermand.saga.model.ids import AUDIT
 from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing import until
-from countermand.testing.histories.divergences import find_divergences
-from countermand.testing.histories.files import export_histories
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.audit.trails import order
+from tests.support.histories.divergences import find_divergences
+from tests.support.histories.files import export_histories
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED

@@ -20,8 +20,8 @@ from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import revoke
-from countermand.testing.histories.files import export_histories
 from countermand.testing.servers import until
+from tests.support.histories.files import export_histories
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED

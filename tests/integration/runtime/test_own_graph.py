@@ -12,7 +12,7 @@ from temporalio.worker import Worker
 
 from countermand import CountermandPlugin, SagaState
 from order_desk.pack import DEMO
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 
 
 class Greeting(TypedDict):

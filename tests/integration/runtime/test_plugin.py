@@ -13,8 +13,9 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
 from typing_extensions import override
 
-from countermand import SagaReport, SagaState, transaction
+from countermand import SagaReport, SagaState
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.saga import workflow_saga
 from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
 from order_desk.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
@@ -39,7 +40,7 @@ class Greeting:
     @workflow.run
     async def run(self, card: str) -> str:
         hello = await workflow.execute_activity(greet, "Ada", start_to_close_timeout=timedelta(seconds=5))
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             order = QuoteOrder(plan="small", region="eu-west", email="ada@example.com", hostname="ada.example.dev")
             quote = await saga.run(quote_order, order)
             await saga.run(reserve_stock, ReserveStock(quote_id=quote.quote_id))

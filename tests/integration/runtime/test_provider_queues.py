@@ -18,10 +18,10 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.undo_saga import revoke
-from countermand.testing.env import replay_all
 from order_desk.client import providers_at
 from order_desk.inventory import Reservation, ReserveStock, reserve_stock
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv, replay_all
 
 RATE = 5
 ORDER: dict[str, JsonValue] = {

@@ -12,9 +12,8 @@ from countermand.saga.model.retries import APPEND, Retry
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.stuck import StuckCause, read_backlog, stuck_workflows
 from countermand.testing import servers
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.servers.webhooks import webhook
 

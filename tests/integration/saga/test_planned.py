@@ -22,9 +22,8 @@ from countermand.saga import CauseKind, PlannedSaga
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import revoke
-from countermand.testing.env import Steps
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv, Steps
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 
 FIRST = ORDER_PLAN[:3]

@@ -1,4 +1,4 @@
-"""Hand-written workflows around ``transaction()``, and their bugs."""
+"""Hand-written workflows around ``workflow_saga()``, and their bugs."""
 
 import pytest
 from temporalio.client import WorkflowFailureError

@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import AfterValidator, BaseModel, Field
 
 from countermand import PlannedStep, StepContext, Toolset, Undone, compensable
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 
 RECEIVED: dict[str, list[BaseModel | None]] = {}
 

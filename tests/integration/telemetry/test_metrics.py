@@ -16,8 +16,9 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import JANITOR, Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.own_graphs import NO_REDIS, Desk, settings_for
+from tests.support.sagas.env import DemoEnv
 from tests.support.toolset import SHARED
 
 ROOT = Path(__file__).parents[3]

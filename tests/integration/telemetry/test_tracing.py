@@ -20,8 +20,9 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.telemetry.tracing import TracingPlugin
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.own_graphs import Scripted, chain, settings_for
+from tests.support.sagas.env import DemoEnv
 from tests.support.toolset import SHARED
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"

@@ -39,7 +39,7 @@ TESTS = """
 import pytest
 
 import app
-from countermand import PlannedStep
+from countermand import Plan, PlannedStep
 
 
 @pytest.mark.parametrize("repeat", [1, 2])
@@ -52,27 +52,27 @@ def test_without_the_fixture(monkeypatch):
     assert app.order() == ["flight"]
 
 
-async def use(sagas, saga_env):
+async def use(sagas):
     async with sagas.transaction():
         app.book("car")
-    report = await saga_env.run_plan(PlannedStep(tool="book", args={"item": "hotel"}))
+    report = await sagas.arun_plan(Plan(steps=[PlannedStep(tool="book", args={"item": "hotel"})]))
     assert (report.state, app.BOOKED[-2:]) == ("committed", ["car", "hotel"])
 
 
 @pytest.mark.asyncio
-async def test_asyncio(sagas, saga_env):
-    await use(sagas, saga_env)
+async def test_asyncio(sagas):
+    await use(sagas)
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_asyncio_on_a_shared_loop(sagas, saga_env):
-    await use(sagas, saga_env)
+async def test_asyncio_on_a_shared_loop(sagas):
+    await use(sagas)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_anyio(sagas, saga_env, anyio_backend):
-    await use(sagas, saga_env)
+async def test_anyio(sagas, anyio_backend):
+    await use(sagas)
 """
 
 UNRELATED = """

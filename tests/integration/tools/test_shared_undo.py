@@ -10,7 +10,7 @@ from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContex
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.functions import Function
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 
 UNDONE: dict[str, object] = {}
 """The compensation's arguments, by step key."""

@@ -16,7 +16,8 @@ from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.model.toolset import tools_of
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 
 
 @asynccontextmanager

@@ -1,4 +1,8 @@
-"""Sample histories for the tests of code that reads them. A test may name their events, but they need not replay."""
+"""Exports and replays Temporal's histories.
+
+The samples in this folder are for tests of code that reads histories. A test may name their events, but they need not
+replay.
+"""
 
 from pathlib import Path
 

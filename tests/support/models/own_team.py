@@ -9,9 +9,9 @@ from temporalio.client import Client
 from countermand import Agent, CountermandPlugin, Team, Toolset
 from countermand.agents import ChatModel
 from countermand.runtime.worker import build_worker
-from countermand.testing.env import SagaEnv, Talk
 from order_desk.pack import DEMO
 from tests.support.models.desks import built
+from tests.support.sagas.env import SagaEnv, Talk
 
 
 @asynccontextmanager

@@ -6,16 +6,8 @@ from collections import Counter
 from pydantic import Field
 from temporalio import workflow
 
-from countermand import (
-    Probed,
-    SagaReport,
-    SagaRolledBack,
-    StepContext,
-    ToolRefused,
-    ToolUnavailable,
-    Undone,
-    transaction,
-)
+from countermand import Probed, SagaReport, SagaRolledBack, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.saga import workflow_saga
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
@@ -156,7 +148,7 @@ class BulkSaga:
     async def run(self, plan: BulkPlan) -> SagaReport:
         """Run the groups, then end as planned."""
         try:
-            async with transaction(plan.options) as saga:
+            async with workflow_saga(plan.options) as saga:
                 for group in plan.groups:
                     await asyncio.gather(*(saga.run(TOOLS[name], _args(bulk)) for name, bulk in group))
                 if plan.end == "wait":

@@ -11,10 +11,10 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.testing import servers
-from countermand.testing.env import replay_all
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
+from tests.support.sagas.env import DemoEnv, replay_all
 from tests.support.sagas.histories import check_protocol
 
 
@@ -54,7 +54,7 @@ async def providers(world: WorldUnderTest) -> AsyncGenerator[WorldUnderTest]:
 
 @pytest.fixture
 async def saga_env(providers: WorldUnderTest, temporal_local: Client) -> AsyncGenerator[DemoEnv]:
-    """Like the plugin's ``saga_env``, with the world. Its histories are checked against the protocol's model too."""
+    """A worker and an empty world. Afterwards, the histories are replayed and checked against the protocol's model."""
     queue = f"test-{uuid.uuid4().hex[:12]}"
     async with build_worker(temporal_local, task_queue=queue):
         yield DemoEnv(client=temporal_local, task_queue=queue, world=providers)

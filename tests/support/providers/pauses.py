@@ -9,7 +9,7 @@ from temporalio.client import WorkflowHandle
 
 from countermand import Execution, Frozen, PlannedStep, SagaReport, StepContext, ToolRefused, Toolset, read_only
 from countermand.saga.planned import PlannedSaga
-from countermand.testing import SagaEnv
+from tests.support.sagas.env import SagaEnv
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 

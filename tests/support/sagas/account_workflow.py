@@ -2,8 +2,8 @@
 
 from temporalio import workflow
 
-from countermand import SagaRolledBack, transaction
-from countermand.saga import served_tools
+from countermand import SagaRolledBack
+from countermand.saga import served_tools, workflow_saga
 from tests.support.providers.account_tools import CHARGES, Charge
 
 
@@ -14,7 +14,7 @@ class ChargeAccount:
     @workflow.run
     async def run(self, account: str) -> str:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(CHARGES[account] if account else served_tools()["charge"], Charge())
         except SagaRolledBack as error:
             return error.message

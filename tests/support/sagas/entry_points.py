@@ -14,18 +14,7 @@ from langchain.agents import create_agent
 from temporalio import workflow
 from temporalio.client import Client
 
-from countermand import (
-    Countermand,
-    Frozen,
-    Plan,
-    PlannedStep,
-    Policy,
-    Principal,
-    SagaReport,
-    Settings,
-    ToolRefused,
-    transaction,
-)
+from countermand import Countermand, Frozen, Plan, PlannedStep, Policy, Principal, SagaReport, Settings, ToolRefused
 from countermand.agents import TurnContext, TurnMiddleware, plan_script_tool
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
@@ -35,12 +24,11 @@ from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.client import load_approver
-from countermand.saga import PlannedSaga, Saga
+from countermand.saga import PlannedSaga, Saga, workflow_saga
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.builtin.plan_script import run_plan_script
@@ -48,6 +36,7 @@ from countermand.tools.langchain.declaring import declare_typed
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import says
 from tests.support.providers.bank import BANK
+from tests.support.sagas.env import SagaEnv
 
 Groups = list[list[tuple[str, JsonObject]]]
 """Calls by tool and arguments; those of an inner list are made in parallel."""
@@ -79,7 +68,7 @@ class OwnWorkflow:
 
     @workflow.run
     async def run(self, job: Job) -> SagaReport:
-        async with transaction(policy=job.policy, principal=job.principal) as saga:
+        async with workflow_saga(policy=job.policy, principal=job.principal) as saga:
             for group in job.groups:
                 await asyncio.gather(*(self._call(saga, job, tool, args) for tool, args in group))
         return saga.report()

@@ -9,7 +9,8 @@ from temporalio.client import Client
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.namespace import register_search_attributes
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.runner import SagaRunner, saga_runner
 from tests.support.servers.namespaces import new_namespace
 

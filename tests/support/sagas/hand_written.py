@@ -9,8 +9,8 @@ from typing import NoReturn
 
 from temporalio import workflow
 
-from countermand import Policy, SagaReport, SagaRolledBack, transaction
-from countermand.saga import Saga
+from countermand import Policy, SagaReport, SagaRolledBack
+from countermand.saga import Saga, workflow_saga
 from countermand.saga.execution.resets import first_reached_after_reset
 
 with workflow.unsafe.imports_passed_through():
@@ -26,7 +26,7 @@ class Raises:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 raise KeyError("colour")
         except SagaRolledBack as error:
@@ -40,7 +40,7 @@ class RaisesAfterThePivot:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 await saga.run(send_note, OK)
                 raise KeyError("colour")
@@ -55,7 +55,7 @@ class WaitsForAnUnregisteredActivity:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 await workflow.execute_activity("unregistered", schedule_to_close_timeout=timedelta(hours=1))
         except SagaRolledBack as error:
@@ -69,7 +69,7 @@ class DoesNotCatchTheRollback:
 
     @workflow.run
     async def run(self) -> None:
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(hold_stock, OK)
             await saga.run(hold_money, CallFaults(forward=("refused",)))
 
@@ -81,7 +81,7 @@ class ContinuesAsNew:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 workflow.continue_as_new()
         except SagaRolledBack as error:
@@ -94,9 +94,9 @@ class HasTwoTransactions:
 
     @workflow.run
     async def run(self) -> NoReturn:
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(hold_money, OK)
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(hold_stock, OK)
         raise AssertionError("the second transaction started")
 
@@ -108,7 +108,7 @@ class LaunchesOneOfTwo:
     @workflow.run
     async def run(self, commits: bool) -> SagaReport:
         try:
-            async with transaction(policy=Policy(approvals={"hold_stock": "always"})) as saga:
+            async with workflow_saga(policy=Policy(approvals={"hold_stock": "always"})) as saga:
                 first, _ = [asyncio.create_task(saga.run(tool, OK)) for tool in (hold_money, hold_stock)]
                 await first
                 if not commits:
@@ -134,7 +134,7 @@ class TimesOut:
     async def run(self) -> SagaReport:
         saga: Saga | None = None
         try:
-            async with self._limit, transaction() as saga:
+            async with self._limit, workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 await saga.run(hold_stock, CallFaults(forward=("hangs_after",)))
         except TimeoutError:
@@ -150,7 +150,7 @@ class UndoesDuringAFailure:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 first = asyncio.create_task(saga.run(hold_money, CallFaults(forward=("hangs_before", "hangs_before"))))
                 await workflow.wait_condition(lambda: bool(saga.report().steps))
                 await saga.run(hold_stock, CallFaults(undo=("hangs_before", "hangs_before")))
@@ -168,7 +168,7 @@ class WaitsAfterAnUndo:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, CallFaults())
                 await saga.run(hold_stock, CallFaults())
                 await saga.undo_to(1)
@@ -185,7 +185,7 @@ class ChangesItsMind:
     @workflow.run
     async def run(self) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 if first_reached_after_reset("another decision"):
                     await saga.undo_to(0)

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from temporalio.client import Client, WorkflowHistory
 
 from countermand.saga.model.toolset import tools_of
-from countermand.testing.env import replay_workflows
 from tests.protocol.history import check_history
+from tests.support.sagas.env import replay_workflows
 
 
 async def check_workflows(client: Client, workflow_ids: Iterable[str], workflows: Sequence[type] = ()) -> None:

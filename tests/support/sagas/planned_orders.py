@@ -2,8 +2,7 @@
 
 from countermand import PlannedStep
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import Steps
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv, Steps
 
 QUOTE, RESERVE, AUTHORIZE, CLUSTER, BALANCER, BALANCER_2, ROUTE, CAPTURE, MAIL = range(1, 10)
 EFFECTS = ["reservation", "payment", "cluster", "load_balancer", "load_balancer", "route", "message"]

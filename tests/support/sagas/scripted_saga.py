@@ -1,10 +1,11 @@
-"""A workflow that runs a script of steps in one ``transaction()``."""
+"""A workflow that runs a script of steps in one ``workflow_saga()``."""
 
 import asyncio
 
 from temporalio import workflow
 
-from countermand import SagaReport, SagaRolledBack, transaction
+from countermand import SagaReport, SagaRolledBack
+from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Frozen, JsonObject
 
@@ -35,7 +36,7 @@ class ScriptedSaga:
     @workflow.run
     async def run(self, script: Script) -> SagaReport:
         try:
-            async with transaction() as saga:
+            async with workflow_saga() as saga:
                 for action in script.actions:
                     try:
                         if isinstance(action, UndoTo):

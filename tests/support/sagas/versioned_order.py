@@ -2,7 +2,8 @@
 
 from temporalio import workflow
 
-from countermand import SagaReport, transaction
+from countermand import SagaReport
+from countermand.saga import workflow_saga
 
 with workflow.unsafe.imports_passed_through():
     from tests.support.providers import faulty_tools
@@ -25,7 +26,7 @@ class _Paused:
 class PayFirst(_Paused):
     @workflow.run
     async def run(self) -> SagaReport:
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(faulty_tools.hold_money_slowly, OK)
             await workflow.wait_condition(lambda: self.resumed)
             await saga.run(faulty_tools.hold_stock_slowly, OK)
@@ -36,7 +37,7 @@ class PayFirst(_Paused):
 class ReserveFirst(_Paused):
     @workflow.run
     async def run(self) -> SagaReport:
-        async with transaction() as saga:
+        async with workflow_saga() as saga:
             await saga.run(faulty_tools.hold_stock_slowly, OK)
             await saga.run(faulty_tools.hold_money_slowly, OK)
             await saga.run(faulty_tools.hold_stock_slowly, OK)

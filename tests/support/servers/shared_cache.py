@@ -14,7 +14,8 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import tools_of
 from countermand.tools.builtin.facts import publish_facts_to
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.servers.redis_servers import PATIENT
 
 

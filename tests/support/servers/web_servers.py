@@ -28,10 +28,10 @@ from countermand.servers.access.sign_ins import SignIns
 from countermand.servers.access.users import Quotas, Role, User, token_hash
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
-from countermand.testing.env import SagaEnv
 from order_desk.client import providers_at
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 from tests.support.toolset import SHARED
 

@@ -68,17 +68,12 @@ async def test_a_chat_places_an_order_that_is_shown_and_audited(commands: Comman
     assert (await commands.run("audit", "verify", "--no-against-temporal")).code == 0
 
 
-async def test_a_failed_order_is_undone_and_its_history_replays(
-    commands: Commands, world: WorldUnderTest, tmp_path: Path
-) -> None:
+async def test_a_failed_order_is_undone(commands: Commands, world: WorldUnderTest) -> None:
     await world.fault("cloud.create_cluster", "decline")
-    file = str(tmp_path / "failed.json")
 
     chat = await commands.run("chat", "--json", "--yes", "-m", ORDER)
-    recorded = await commands.run("history", "export", json.loads(chat.out)["saga"]["id"], "--output", file)
-    checked = await commands.run("history", "replay", file)
 
-    assert (chat.code, recorded.code, checked.code) == (3, 0, 0), (chat, recorded, checked)
+    assert chat.code == 3, chat
     assert await world.operations() == ["inventory.reserve", "payments.authorize", "payments.void", "inventory.release"]
 
 

@@ -14,12 +14,12 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.testing.histories.files import export_histories
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands
 from tests.support.providers import custom_toolset
+from tests.support.sagas.env import DemoEnv
 from tests.support.servers.namespaces import new_namespace
 
 TOOLSET = "tests.support.providers.custom_toolset:TOOLS"
@@ -86,11 +86,7 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
         yield Sagas(env, tmp_path / "state", committed, with_residual, terminated)
 
 
-async def test_without_the_toolset_each_command_names_the_missing_tool_and_changes_nothing(
-    sagas: Sagas, tmp_path: Path
-) -> None:
-    file = tmp_path / "history.json"
-    (await export_histories(sagas.env.client, sagas.committed)).save(file)
+async def test_without_the_toolset_each_command_names_the_missing_tool_and_changes_nothing(sagas: Sagas) -> None:
     before = set(custom_toolset.paid_keys)
 
     for command in (
@@ -98,7 +94,6 @@ async def test_without_the_toolset_each_command_names_the_missing_tool_and_chang
         ("saga", "revoke", sagas.committed, "--json"),
         ("saga", "resolve", sagas.with_residual, "1", "--retry"),
         ("saga", "reconcile"),
-        ("history", "replay", str(file)),
     ):
         ran = await sagas.run(*command)
         assert (command, ran.code, ran.err) == (command, 1, f"error: {MISSING}\n")
@@ -110,21 +105,17 @@ async def test_without_the_toolset_each_command_names_the_missing_tool_and_chang
     assert custom_toolset.paid_keys == before
 
 
-async def test_with_the_toolset_in_countermand_tools_each_command_works(sagas: Sagas, tmp_path: Path) -> None:
-    file = str(tmp_path / "history.json")
-
+async def test_with_the_toolset_in_countermand_tools_each_command_works(sagas: Sagas) -> None:
     async def run(*command: str) -> CommandResult:
         return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{TOOLSET}")
 
-    recorded = await run("history", "export", sagas.committed, "-o", file)
-    checked = await run("history", "replay", file)
     compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")
     recovered = await run("saga", "recover", "--saga", sagas.terminated)
     revoked = await run("saga", "revoke", sagas.committed)
 
-    assert [ran.err for ran in (recorded, checked, resolved, recovered, revoked)] == [""] * 5
-    assert (recorded.code, checked.code, resolved.code, recovered.code) == (0, 0, 0, 0)
+    assert [ran.err for ran in (resolved, recovered, revoked)] == [""] * 3
+    assert (resolved.code, recovered.code) == (0, 0)
     assert compared.code in {0, 4}
     assert revoked.out == f"{sagas.committed}: {SagaState.COMPENSATED}\n"
     assert custom_toolset.paid_keys == set()

@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import cast
 
 from countermand import CountermandPlugin, Toolset
-from countermand.testing.histories.divergences import find_divergences
-from countermand.testing.histories.files import load_histories
 from countermand.tools.builtin.toolset import BUILTIN
 from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
+from tests.support.histories.divergences import find_divergences
+from tests.support.histories.files import load_histories
 from tests.support.toolset import SHARED
 
 

@@ -31,7 +31,7 @@ Words = tuple[str, ...]
 
 def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words]:
     """Commands whose output contains the text, from a message, from storage, or from their arguments."""
-    saga, file = f"{name}/t1", str(folder / "evil.json")
+    saga = f"{name}/t1"
     yield "chat", "--session", name, "--model", model, "-m", HOSTILE
     yield "chat", "--dry-run", "--model", spoken, "-m", HOSTILE
     for more in ((), ("--json",)):
@@ -46,8 +46,6 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
         yield "audit", "show", HOSTILE, *more
         yield "agents", "show", "--team", HOSTILE, *more
-        yield "history", "export", saga, "-o", file, *more
-        yield "history", "replay", file, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
     yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
     yield "replay", "record", HOSTILE

@@ -24,7 +24,6 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
-from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
@@ -34,6 +33,7 @@ from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from tests.support.commands import CommandResult, Commands, Running
+from tests.support.histories.payloads import decode_payloads
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.desks import ORDER_AGENT
 from tests.support.own_graphs import GO
@@ -339,6 +339,5 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
 
     assert found_in(stored, address, "grace.example.dev") == set()
     assert address in ran.out + (await seeded.run("saga", "show", "coded/t1", "--json")).out
-    assert (await seeded.run("history", "export", "coded/t1")).code == 0
     assert address in with_token
     assert address not in without

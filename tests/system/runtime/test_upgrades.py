@@ -24,8 +24,9 @@ from countermand.saga.recovery.stuck import stranded_steps
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.payments import CapturePayment
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
 from tests.support.servers.namespaces import new_namespace

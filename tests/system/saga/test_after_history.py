@@ -21,9 +21,10 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable, revoke
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.deleted_histories import delete_history
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.servers.namespaces import new_namespace
 

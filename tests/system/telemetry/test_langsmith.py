@@ -17,7 +17,8 @@ from temporalio.worker import Worker
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
-from countermand.testing import SagaEnv, temporal_local
+from countermand.testing import temporal_local
+from tests.support.sagas.env import SagaEnv
 from tests.support.models.chat_orders import TEXT
 
 async def main():

@@ -9,13 +9,13 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.testing.histories.files import load_histories
 from tests.integration.compatibility.endings import ENDINGS
 from tests.protocol.check_history import check_files
 from tests.protocol.history import Checked, check_history
 from tests.protocol.state import Run, Step
 from tests.protocol.trace import Trace
 from tests.support.histories import HISTORIES
+from tests.support.histories.files import load_histories
 from tests.support.toolset import SHARED
 
 BUNDLES = [HISTORIES / f"{name}.json" for name in ENDINGS]

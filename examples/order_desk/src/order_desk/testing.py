@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import httpx2
 from pydantic import JsonValue, TypeAdapter
 
-from countermand.testing import SagaEnv
 from order_desk.world.control import State
 from order_desk.world.faults import Fault
 from order_desk.world.ledger import ActiveEffect, LedgerEntry
@@ -117,13 +116,6 @@ class WorldUnderTest:
         if response.is_error:
             raise AssertionError(f"{method} {path}: {response.text}")
         return response.content
-
-
-@dataclass(frozen=True, kw_only=True)
-class DemoEnv(SagaEnv):
-    """A test's servers, with a world that is empty when the test starts."""
-
-    world: WorldUnderTest
 
 
 _ANSWER = TypeAdapter(dict[str, JsonValue])

@@ -16,9 +16,8 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.errors import CountermandError
-from countermand.testing.env import SagaEnv, Talk
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv, SagaEnv, Talk
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

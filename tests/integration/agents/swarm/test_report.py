@@ -21,7 +21,7 @@ from countermand.saga import Cause, CauseKind
 from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.types import Outcome
 from order_desk.payments import authorize_payment, capture_payment
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"

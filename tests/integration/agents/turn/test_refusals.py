@@ -4,10 +4,10 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from countermand import Policy, SagaState
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, MAIL, QUOTE, RESERVE, calls
 from tests.support.models.desks import WHOLE_ORDERS, one_agent
 from tests.support.providers.bank import BANK, DECLINED, booked
+from tests.support.sagas.env import DemoEnv
 
 SERVED = BANK
 

@@ -28,13 +28,13 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import final_states
 from countermand.saga.recovery.undo_saga import revoke
-from countermand.testing.env import Talk
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
 from tests.support.models.chat_orders import BYE, QUOTE, calls
 from tests.support.models.desks import PARTIAL_ORDERS, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.env import DemoEnv, Talk
 from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
 

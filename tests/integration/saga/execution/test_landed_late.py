@@ -1,5 +1,5 @@
 from countermand import SagaState
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
 
 

@@ -8,11 +8,11 @@ from countermand import PlannedStep, Policy, SagaState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, awaited
+from tests.support.sagas.env import SagaEnv
 
 SERVED = SLOW_BANK
 DESK = one_agent(*SLOW_BANK, "run_plan_script", of=SLOW_BANK)

@@ -15,11 +15,11 @@ from countermand.saga import CauseKind, PendingStep, PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
+from tests.support.sagas.env import SagaEnv
 
 
 @compensable(undo=lambda: None)

@@ -29,7 +29,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
 from countermand.saga.model.options import OnFailure
 from countermand.testing import servers
-from countermand.testing.env import SagaEnv
+from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
 
 NEVER = timedelta(days=1)

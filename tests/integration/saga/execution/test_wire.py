@@ -2,7 +2,7 @@
 
 from countermand import SagaState
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.runner import SagaRunner, call
 

@@ -18,10 +18,9 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import (
     BYE,
     CHARGE,
@@ -36,6 +35,7 @@ from tests.support.models.chat_orders import (
 )
 from tests.support.models.desks import order_desk
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.planned_orders import active_kinds
 
 

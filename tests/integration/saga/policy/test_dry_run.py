@@ -6,8 +6,8 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.calls import simulated_result
 from order_desk.agents import POLICY, desk
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import TEXT
+from tests.support.sagas.env import DemoEnv
 
 
 async def planned(env: DemoEnv, policy: Policy = POLICY) -> TurnResult:

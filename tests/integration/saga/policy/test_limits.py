@@ -25,10 +25,10 @@ from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
 from countermand.testing import ScriptStep
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.models.desks import one_agent, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
 

@@ -8,7 +8,8 @@ from temporalio import workflow
 from temporalio.client import WorkflowHandle
 from temporalio.worker import Worker
 
-from countermand import Limit, Limits, Money, Policy, SagaReport, SagaRolledBack, ToolRefused, transaction
+from countermand import Limit, Limits, Money, Policy, SagaReport, SagaRolledBack, ToolRefused
+from countermand.saga import workflow_saga
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
 from tests.support.providers.bank import BANK, DECLINED, Posting, booked
@@ -29,7 +30,7 @@ class Concurrent:
 
     @workflow.run
     async def run(self, calls: Calls) -> None:
-        async with transaction(policy=POLICY) as saga:
+        async with workflow_saga(policy=POLICY) as saga:
             self._calls = [
                 asyncio.create_task(saga.run(BANK[name], Posting(account=saga.id, amount=amount)))
                 for name, amount in calls
@@ -49,7 +50,7 @@ class GoesBack:
     async def run(self, savepoints: list[int]) -> tuple[list[str], SagaReport]:
         answers: list[object] = []
         try:
-            async with transaction(policy=POLICY) as saga:
+            async with workflow_saga(policy=POLICY) as saga:
                 for amount in (1, 2, 3):
                     await saga.run(BANK["debit"], Posting(account=saga.id, amount=amount))
                 waiting = asyncio.create_task(saga.run(BANK["debit"], Posting(account=saga.id, amount=900)))

@@ -15,15 +15,14 @@ from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
-from countermand.testing.env import Talk
 from countermand.tools.loading import load_tools
 from order_desk.cloud import CreateLoadBalancer, create_load_balancer
 from order_desk.payments import CapturePayment, capture_payment
-from order_desk.testing import DemoEnv
 from order_desk.world import catalogue
 from order_desk.world.control import State
 from order_desk.world.models.inventory import QuoteRequest
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, ORDER, QUOTE, RESERVE, calls
+from tests.support.sagas.env import DemoEnv, Talk
 
 Script = Callable[..., str]
 ABORT = calls(("abort_transaction", {"reason": "no"}))

@@ -20,7 +20,7 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import Lost, UndoSaga, UndoSagaInput
-from countermand.testing.env import SagaEnv
+from tests.support.sagas.env import SagaEnv
 
 BOOKED = defaultdict[str, set[str]](set)
 

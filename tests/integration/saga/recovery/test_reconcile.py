@@ -14,7 +14,7 @@ from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
 PlantOrphan = Callable[[DemoEnv, str, str], Awaitable[None]]

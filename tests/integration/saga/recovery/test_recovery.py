@@ -12,7 +12,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 

@@ -21,7 +21,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN

@@ -20,7 +20,8 @@ from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_sag
 from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 WAITING = (2, 4, 5, 6)

@@ -26,7 +26,8 @@ from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read
 from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaInput, revoke, start_undo
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds
 from tests.support.servers.namespaces import new_namespace
 

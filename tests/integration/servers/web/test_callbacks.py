@@ -7,8 +7,8 @@ from pydantic import SecretStr
 
 from countermand import PlannedStep, SagaState, Settings, callback_url
 from countermand.servers.web.site import Site
-from countermand.testing.env import SagaEnv
 from tests.support.providers.slow_bank import SLOW_BANK, awaited
+from tests.support.sagas.env import SagaEnv
 from tests.support.servers.web_servers import serve
 
 SERVED = SLOW_BANK

@@ -14,10 +14,10 @@ from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget
 from countermand.saga.audit.log import SALTS_FILE, Salts
 from countermand.saga.policy.approvals import pending_approvals
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.models.travel import GRAPH, TOOLSET
+from tests.support.sagas.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve
 from tests.support.servers.web_shop import Shop

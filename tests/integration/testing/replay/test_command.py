@@ -13,7 +13,6 @@ from countermand import Countermand
 from countermand.cli import main
 from tests.integration.testing.replay.agency import Agency, two_agents
 from tests.integration.testing.replay.recording import recorded
-from tests.support.histories import HISTORIES
 
 RUNS: dict[str, Any] = {"inputs": [{"state": {"messages": ["A trip"]}}]}
 STEP = {"tool": "book", "args": {"item": "flight"}, "outcome": "done", "undo": "none"}
@@ -36,7 +35,6 @@ MALFORMED = {
     "a list": ("[]", "the file: Input should be an object"),
     "wrong shape": (bundle_with(steps=7), "steps: Input should be"),
     "no inputs": (bundle_with(runs={}), "first input is missing"),
-    "a history": ((HISTORIES / "committed.json").read_text(), "use 'countermand history replay'"),
     "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
     "huge price": (bundle_with(steps=[STEP | {"price": {"amount": 10**30, "currency": "eur"}}]), "steps.0.price"),

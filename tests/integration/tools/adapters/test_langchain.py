@@ -12,8 +12,9 @@ from countermand.saga import PlannedSaga
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from countermand.tools import ToolDeclarationError
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
+from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 
 SHOP = Shop()

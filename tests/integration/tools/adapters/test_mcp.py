@@ -33,13 +33,14 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel
 from countermand.tools import SagaTool, ToolDeclarationError
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.own_graphs import GO, settings_for
 from tests.support.own_tools import as_error_message, in_own_tool
+from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 
 REFUSED = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})

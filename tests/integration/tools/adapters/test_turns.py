@@ -18,11 +18,11 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.testing import Talk
 from countermand.tools.decorator import read_only
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
+from tests.support.sagas.env import DemoEnv, Talk
 from tests.support.served_tools import served
 
 Script = Callable[..., str]

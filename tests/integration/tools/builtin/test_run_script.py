@@ -9,9 +9,9 @@ from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, TEXT, calls
 from tests.support.models.desks import one_agent
+from tests.support.sagas.env import DemoEnv
 
 CALL = StepContext(saga_id="test", step_no=1, key="test:1")
 

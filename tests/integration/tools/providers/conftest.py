@@ -12,7 +12,8 @@ from order_desk.client import providers_at
 from order_desk.order_real import TOOLSET
 from order_desk.pack import DEMO
 from order_desk.simulated_accounts import ACCOUNTS
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 
 SHORT = timedelta(seconds=4)

@@ -19,11 +19,12 @@ from countermand.tools.providers.stripe.connection import StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_stripe
 from order_desk import simulated_accounts as simulated
 from order_desk.order_real import TOOLSET
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from order_desk.world.wires.routes import AWS, STRIPE
 from order_desk.world.wires.smtp import PASSWORD
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.providers.tool_calls import a_call
+from tests.support.sagas.env import DemoEnv
 
 SENDER, SESSION_TOKEN = "orders@example.com", "IQoJb3JpZ2luX2VjEXAMPLE"
 REJECTED_KEY, REJECTED_PASSWORD = "sk_live_5126rejected0341", "tr0ub4dor&3"

@@ -7,8 +7,9 @@ import pytest
 from countermand import PlannedStep, SagaState
 from countermand.operations import Choice, Decision, decide, revoke
 from countermand.saga.recovery.recover import recover
-from countermand.testing import SagaEnv, until
+from countermand.testing import until
 from tests.support.providers.pauses import REFUSED, Handle, paused_after
+from tests.support.sagas.env import SagaEnv
 from tests.support.sql.bank import SCHEMA, TOOLS, step
 from tests.support.sql.calls import OtherProgram
 

@@ -2,8 +2,7 @@
 
 import dataclasses
 
-from countermand.testing.env import Talk
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv, Talk
 
 
 async def test_a_turn_has_its_tenant_as_fairness_key(saga_env: DemoEnv) -> None:

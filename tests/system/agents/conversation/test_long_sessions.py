@@ -9,10 +9,9 @@ from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
 from countermand.agents.conversation.client import SessionBusy
 from countermand.agents.conversation.state import MAX_TEXT, SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
-from countermand.testing.env import Talk
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
 from tests.support.contexts import settled_context
+from tests.support.sagas.env import DemoEnv, Talk
 
 WORDS = "x" * 2_000
 MAX_RUN_BYTES = 4_000_000

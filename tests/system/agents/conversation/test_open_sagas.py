@@ -7,11 +7,11 @@ import pytest
 from countermand.agents import Ending
 from countermand.agents.conversation.client import TurnLost
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.testing.env import SagaEnv
 from tests.support.contexts import settled_context
 from tests.support.models.desks import built
 from tests.support.models.travel import GRAPH, TOOLSET, TRAVEL
 from tests.support.providers.slow_bank import BOOKS, Books
+from tests.support.sagas.env import SagaEnv
 
 SERVED = TOOLSET
 

@@ -11,10 +11,10 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
 from tests.support.contexts import settled_context
 from tests.support.models.chat_orders import BYE, CHARGE, MAIL, QUOTE, RESERVE, TEXT
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 

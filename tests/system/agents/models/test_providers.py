@@ -18,12 +18,12 @@ from countermand.saga import CauseKind
 from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.inventory import quote_order
 from order_desk.pack import DEMO
-from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import BYE, KINDS, TEXT
 from tests.support.models.desks import one_agent
 from tests.support.models.model_providers import model_at, use_provider
 from tests.support.providers.account_payments import PAYMENTS
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
 PATHS = {"openai": "/v1/chat/completions", "anthropic": "/v1/messages", "ollama": "/api/chat"}

@@ -18,8 +18,8 @@ from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.served import ServedGraph
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.sagas.env import DemoEnv
 
 ORDER_TEXT = "a small environment in eu-west for ada@example.com"
 

@@ -7,7 +7,7 @@ from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.ids import RESIDUALS
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.system.agents.swarm.test_workflow import batch, captured_by_saga, orders
 
 

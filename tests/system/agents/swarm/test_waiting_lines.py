@@ -5,10 +5,10 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState, status_of
 from countermand.operations import Completion, complete
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from tests.support.models.travel import GRAPH, TOOLSET
 from tests.support.providers.slow_bank import awaited
+from tests.support.sagas.env import SagaEnv
 
 SERVED = TOOLSET
 

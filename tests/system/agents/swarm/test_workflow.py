@@ -26,8 +26,9 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.ids import SWARM
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.sagas.env import DemoEnv
 
 
 def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:

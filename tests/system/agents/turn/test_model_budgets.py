@@ -17,13 +17,12 @@ from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money
 from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
-from countermand.testing.env import Talk
-from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
 from tests.support.models.desks import ORDER_AGENT, built
 from tests.support.models.model_providers import model_at, use_provider
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.env import DemoEnv, Talk
 from tests.support.sagas.planned_orders import active_kinds
 
 FIVE_CALLS = Budget(tokens=300)

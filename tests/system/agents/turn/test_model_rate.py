@@ -14,8 +14,8 @@ from countermand import Agent, CountermandPlugin, Team, Toolset
 from countermand.agents.models.scripted import OfflineModel
 from countermand.cache.connection import Connection, SharedRate
 from countermand.runtime.worker import build_worker
-from countermand.testing.env import SagaEnv
 from tests.support.models.desks import built
+from tests.support.sagas.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 

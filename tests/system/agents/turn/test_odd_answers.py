@@ -14,11 +14,11 @@ from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, ORDER, QUOTE, RESERVE, calls
 from tests.support.models.desks import PARTIAL_ORDERS, one_agent
 from tests.support.models.provider_rules import complaints
 from tests.support.providers.account_payments import PAYMENTS
+from tests.support.sagas.env import DemoEnv
 
 Script = Callable[..., str]
 

@@ -15,12 +15,12 @@ from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
-from countermand.testing.env import SagaEnv
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, KINDS, ORDER, TEXT, calls
 from tests.support.models.desks import ORDER_AGENT, built
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.planned_orders import active_kinds
 
 PLACE = f"""

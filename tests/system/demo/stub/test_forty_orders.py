@@ -4,8 +4,8 @@ import asyncio
 import re
 
 from order_desk.inventory import QuoteOrder
-from order_desk.testing import DemoEnv
 from order_desk.world.control import State
+from tests.support.sagas.env import DemoEnv
 from tests.unit.demo.stub.test_orders import IN_TURNS, ONE_SENTENCE
 
 FORTY = [*(((text,), expected) for text, expected in ONE_SENTENCE[:25]), *IN_TURNS[:15]]

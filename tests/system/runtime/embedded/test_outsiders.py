@@ -13,12 +13,12 @@ from temporalio.common import RawValue
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
-from countermand.payloads.converter import decode_payloads
 from countermand.saga.driven.messages import EndRequest
 from countermand.saga.recovery.recover import recover
 from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.commands import Commands, Running
+from tests.support.histories.payloads import decode_payloads
 
 CARD = "4242424242424242"
 ACCOUNTS: list[str] = []

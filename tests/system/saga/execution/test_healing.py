@@ -34,12 +34,12 @@ from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.testing import servers
-from countermand.testing.env import SagaEnv
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.contexts import settled_context
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
+from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook

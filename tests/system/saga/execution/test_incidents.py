@@ -7,7 +7,7 @@ from pydantic import BaseModel
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.sagas.runner import SagaRunner, call
 from tests.support.shared_cases import read_lines

@@ -31,11 +31,12 @@ from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.sagas import read_view
-from countermand.testing import SagaEnv, until
+from countermand.testing import until
 from countermand.testing.servers import temporal_local
 from tests.support.deleted_histories import delete_history
 from tests.support.providers import pauses
 from tests.support.providers.pauses import REFUSED, Handle, Pause, paused_after
+from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.locks import locks_in_use
 from tests.support.sagas.resetting import reset, reset_points
 

@@ -11,9 +11,9 @@ from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
-from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.sagas.env import DemoEnv
 
 Script = Callable[..., str]
 HUGE = 2_000_000

@@ -21,7 +21,7 @@ from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.sagas.resetting import reset, reset_points
 

@@ -12,8 +12,9 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import NotRevocable, revocation, revoke
 from countermand.testing import until
 from order_desk.client import providers_at
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
 from tests.support.served_tools import served
 from tests.system.saga.execution.test_healing import TRANSFER, Bank

@@ -10,7 +10,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
 from countermand.testing.servers import until
-from order_desk.testing import DemoEnv
+from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
 

@@ -12,9 +12,10 @@ from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from order_desk.agent_real import desk
 from order_desk.order_real import TOOLSET
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.providers.tool_calls import a_call
+from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import check_plan
 
 __all__ = ["connected", "real_tools", "saga_env"]

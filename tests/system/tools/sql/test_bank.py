@@ -18,9 +18,10 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import SAGA_STATE, if_found
 from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.recovery.recover import recover
-from countermand.testing import SagaEnv, until
+from countermand.testing import until
 from tests.support.commands import Commands, Process
 from tests.support.providers.pauses import REFUSED
+from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.locks import locks_in_use
 from tests.support.sql.bank import SCHEMA, TOOLS, step
 from tests.support.sql.calls import OtherProgram

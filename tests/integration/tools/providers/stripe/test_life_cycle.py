@@ -22,9 +22,10 @@ from countermand.tools.providers.stripe.tools import (
     capture_card_payment,
     hold_card_payment,
 )
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.slow_bank import awaited
 from tests.support.providers.tool_calls import a_call
+from tests.support.sagas.env import DemoEnv
 from tests.support.servers import web_servers
 
 site, page_valkey = web_servers.site, web_servers.page_valkey

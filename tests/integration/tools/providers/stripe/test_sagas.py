@@ -8,7 +8,8 @@ from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.testing import Fault
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
-from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.testing import WorldUnderTest
+from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import check_plan, served
 
 HOLD = PlannedStep(

@@ -32,15 +32,9 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.telemetry.runtimes import silent_runtime
-from countermand.testing.histories.files import Run, SagaHistories
+from tests.support.histories.files import Run, SagaHistories
 
 Kind = Literal["activity", "child workflow", "result"]
-
-ADVICE = (
-    "Running sagas would fail at the same point. Keep the old path behind workflow.patched() until they have finished, "
-    "or deploy a pinned worker version, so that they finish on the code that started them. If none is running, export "
-    "the history of a new saga."
-)
 
 
 # The commands of a workflow with their arguments: as recorded in a history, and as the current code issues them.

@@ -28,6 +28,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
 from countermand.tools.loading import load_graph
+from order_desk.testing import WorldUnderTest
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -135,6 +136,13 @@ class SagaEnv:
     async def replay(self) -> None:
         """Replay the histories of all workflows started here, without the workflow cache."""
         await replay_workflows(self.client, self.started)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DemoEnv(SagaEnv):
+    """A test's servers, with a world that is empty when the test starts."""
+
+    world: WorldUnderTest
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""A history file: the Temporal histories of one saga, decrypted, as ``countermand history export`` writes them.
+"""A history file: the Temporal histories of one saga, decrypted.
 
 They contain all that the workflow code has received and issued, so they can be replayed without a server or a provider.
 """
@@ -10,25 +10,19 @@ from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand._files import reading_file
-from countermand.payloads.converter import decode_payloads
 from countermand.saga.history.requests import quoted
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep, recorded_steps
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import workflow_ids_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
 from countermand.saga.recovery.sagas import SagaNotFound
+from tests.support.histories.payloads import decode_payloads
 
 FORMAT = 1
 
 _LEFT_OUT = frozenset({"stackTrace", "identity", "taskId", "requestId", "userMetadata", "workerVersion"})
 """Fields that name machines, processes and paths, or differ in every run; a replay needs none of them."""
-
-
-class HistoryFileInvalid(CountermandError):
-    """A history file can't be read; the message names the file, and the reason."""
 
 
 class Run(Frozen):
@@ -93,17 +87,8 @@ async def export_histories(client: Client, saga_id: str) -> SagaHistories:
 
 
 def load_histories(path: Path) -> SagaHistories:
-    """Read a history file.
-
-    Raises:
-        HistoryFileInvalid: The file can't be read, or has another format.
-    """
-    with reading_file(f"history file {path}", _invalid):
-        return SagaHistories.model_validate_json(path.read_text("utf-8"))
-
-
-def _invalid(problem: str) -> HistoryFileInvalid:
-    return HistoryFileInvalid(f"{problem}. 'countermand history export' writes such a file")
+    """Read a history file."""
+    return SagaHistories.model_validate_json(path.read_text("utf-8"))
 
 
 def _without_local_details(part: JsonObject) -> JsonObject:

@@ -1,1 +1,0 @@
-"""Export the Temporal histories of a saga, and replay them with the current workflow code."""
