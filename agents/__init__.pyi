@@ -1,4 +1,3 @@
-from countermand.agents.graphs.builtin_tools import plan_script_tool as plan_script_tool
 from countermand.agents.graphs.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.graphs.builtin_tools import run_script as run_script
 from countermand.agents.graphs.handoffs import SharedState as SharedState
@@ -17,3 +16,4 @@ from countermand.agents.turn.messages import TurnResult as TurnResult
 from countermand.agents.turn.served import ServedGraph as ServedGraph
 from countermand.saga.model.extensions import BatchRecord as BatchRecord
 from countermand.saga.model.extensions import ChatModel as ChatModel
+from countermand.tools.scripts.tool import plan_script_tool as plan_script_tool

@@ -11,7 +11,7 @@ So each process has a task queue of its own, and the activity hands the attempt 
 An undo needs no graph. If the process has died, any other process runs the undo, as ``ToolActivities.recorded``.
 
 A *price* is the activity that computes what a call will cost. A *queued* call waits in the outbox, and is made at the
-commit. A *script* is a model's plan of several calls, which the saga makes itself.
+commit.
 """
 
 import asyncio
@@ -80,7 +80,6 @@ class Handoff:
         context: The caller's context, which the call's undo gets too.
         detached: Whether the activity runs the tool's code itself, as for a queued call or a worker's tool.
         tool: The tool for the activity to run. Unless it is ``detached``, its function only passes the attempt on.
-        script_tools: The tools that the call may use, if it is a script.
         only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
     """
 
@@ -96,7 +95,6 @@ class Handoff:
         self._attempt = attempt
         self.detached = definition.on_worker or definition.tool.outbox
         self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
-        self.script_tools = [each.tool for each in definition.script_tools]
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False
         # The saga numbers the activities of one call from 0, as ``StepInput.sending``. This is the newest one accepted.
@@ -160,8 +158,7 @@ class ToolActivities:
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
         """Keep what the undo of a call needs from this process."""
-        tools = {tool.name: tool for tool in (handoff.tool, *handoff.script_tools)}
-        self.used.setdefault(saga_id, {}).update(tools)
+        self.used.setdefault(saga_id, {})[handoff.tool.name] = handoff.tool
         self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
 
     def drop_saga(self, saga_id: str) -> None:

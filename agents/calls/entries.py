@@ -58,6 +58,7 @@ class CallSite:
     Attributes:
         position: The task that makes the call.
         by_model: Whether a model has asked for it. The calls of one message are parallel, so none is another's retry.
+        is_inner: Whether the model has asked through a composite tool, which makes one call after the other.
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
         job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
         injected: The digests of the arguments that the calling code has injected.
@@ -66,6 +67,7 @@ class CallSite:
 
     position: Position
     by_model: bool = False
+    is_inner: bool = False
     only_call: bool = False
     job: str = ""
     injected: dict[str, str] = field(default_factory=dict[str, str])
@@ -255,6 +257,11 @@ class Entry(BaseModel):
     def supersede(self) -> None:
         """Leave the call out when the run is judged."""
         self.superseded = True
+
+    def cut_short(self) -> None:
+        """Record that a composite call has stopped before its end. It counts as refused until it is made again."""
+        self.answer(has_result=False, refusal="")
+        self.superseded = False
 
     def await_repeat(self) -> None:
         """Release the call: the graph no longer has its result, and an equal call may claim it."""

@@ -20,6 +20,7 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain import namesakes
+from countermand.tools.langchain.composite import CompositeTool
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
 
 HANDOFF_DESTINATION = "__handoff_destination"
@@ -110,17 +111,14 @@ class GraphTools:
         """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
         if name in self._own and not in_subgraph:
             tool = self._own[name]
+            if isinstance(tool, CompositeTool):
+                return [tool.placeholder]
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
         return namesakes.variants(namesakes.current_name(name))
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
         if name in self._own and not in_subgraph:
-            tool = self._own[name]
-            if not isinstance(tool, SagaTool):
-                return False
-            # The tool that runs a model's plan script is declared as a read, but the script's calls have effects.
-            is_script = bool(tool.definition.script_tools)
-            return is_script or tool.definition.tool.effect is not Effect.READ
+            return any(tool.effect is not Effect.READ for tool in self.declarations(name, in_subgraph=False))
         # A checkpoint may have a call from before its tool was renamed.
         return namesakes.may_have_effect(namesakes.current_name(name))

@@ -21,6 +21,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, has_lifespan
 from countermand.tools.langchain import namesakes
+from countermand.tools.langchain.composite import CompositeTool
 from countermand.tools.langchain.saga_tool import SagaTool
 from countermand.tools.top_level import holders_of
 
@@ -155,7 +156,9 @@ def _search_modules() -> _Search:
     """Find the declared tools at the top level of all imported modules, also in toolsets, middleware and graphs."""
     began = time.monotonic()
     counts = {name: namesakes.count(name) for name in namesakes.names()}
-    holders = holders_of(*cast("tuple[type[object], ...]", (SagaTool, Toolset, AgentMiddleware, ToolNode, Pregel)))
+    holders = holders_of(
+        *cast("tuple[type[object], ...]", (SagaTool, CompositeTool, Toolset, AgentMiddleware, ToolNode, Pregel))
+    )
     imported_files = {holder.file for holder in holders if holder.file and not holder.is_main}
 
     tools: list[AnyTool] = []
@@ -172,8 +175,9 @@ def _tools_of(value: object) -> Iterator[AnyTool]:
     """The declared tools that a value is or contains."""
     match value:
         case SagaTool():
-            definition = cast("SagaTool", value).definition
-            yield from (each.tool for each in (definition, *definition.script_tools))
+            yield cast("SagaTool", value).definition.tool
+        case CompositeTool():
+            yield from (tool.definition.tool for tool in value.tools)
         case Toolset():
             yield from value.values()
         case AgentMiddleware():

@@ -645,7 +645,8 @@ class CallMemo:
         # The call may be the second try of one refused call, and an alternative to the others (see ``entries.py``).
         refused = [other for other in self.entries if other.is_refused and other.tool == tool]
         refused = [other for other in refused if not other.has_other_injected(site)]
-        refused_before = [other for other in refused if follows(entry, other, by_model=site.by_model)]
+        is_in_message = site.by_model and not site.is_inner
+        refused_before = [other for other in refused if follows(entry, other, by_model=is_in_message)]
         if first_try := first_try_among(refused_before, fingerprint):
             first_try.supersede()
         entry.after = tuple(other.identity for other in refused_before if other is not first_try)
@@ -671,14 +672,12 @@ class CallMemo:
         """Whether the graph lacks a call's result: the call is released, or belongs to code that has failed."""
         return entry.released or self._failed.contains(entry.position)
 
-    def call_in_superstep(self, position: Position, call_id: str | None) -> Entry | None:
-        """The call with a model's id that was made in the same superstep as the task at ``position``."""
+    def calls_in_superstep(self, position: Position, call_id: str | None) -> list[Entry]:
+        """The calls with a model's id in the superstep of the task at ``position``. Inner calls have the outer id."""
         parent = position[:-1]
         task = position[-1]
-        for entry in self.calls_within(parent, task.graph):
-            if call_id in entry.call_ids and entry.position[len(parent)].step == task.step:
-                return entry
-        return None
+        with_id = [entry for entry in self.calls_within(parent, task.graph) if call_id in entry.call_ids]
+        return [entry for entry in with_id if entry.position[len(parent)].step == task.step]
 
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""

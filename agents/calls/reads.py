@@ -26,13 +26,13 @@ from pydantic import JsonValue
 
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.saga.driven.messages import DescribedTool
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
 from countermand.saga.policy.taint import Passage, passages_of, said_by_user, sources_of
+from countermand.tools.langchain import namesakes
 
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
@@ -96,9 +96,8 @@ class Reads:
             failed: Whether it is an error. An error may repeat an id, but does not return it.
             in_thread: Whether the outermost graph's messages have it, so that any later process reads it again.
         """
-        if tool.name == RUN_PLAN_SCRIPT:
-            # This tool runs a model's plan script, so the model has chosen its result, which proves nothing. The saga
-            # makes the script's calls, and so knows what those have returned.
+        if namesakes.may_be_composite(tool.name):
+            # A model has chosen this result, so it proves nothing. The results of the inner calls were noted.
             return
         with self._lock:
             self._unsplit.append(_Result(tool, args, result, was_tainted=self._tainted))
@@ -192,15 +191,6 @@ class Reads:
             owned = (*needed_by_owns(tool, self._owned), *owned_in_args)
             sources = tuple(sources_of(tool, args, self._passages))
             return _bounded(SessionState(tainted=self._tainted, owned=owned, passages=sources))
-
-    def state_for_script(self, tools: Sequence[AnyTool]) -> SessionState:
-        """Return the part of the reads that the verdict on any call of these tools can depend on."""
-        with self._lock:
-            passages: tuple[Passage, ...] = ()
-            if any(tool.trust.sensitive is not None for tool in tools):
-                self._split_results()
-                passages = tuple(self._passages)
-            return self.state().merged(SessionState(passages=passages))
 
     def _split_results(self) -> None:
         """Turn the results that have arrived since the last time into passages, in their order."""

@@ -4,8 +4,7 @@ Plain code calls a tool as a function, and gets its value or its exception. A mo
 that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
 ``content_and_artifact`` returns a pair in both cases.
 
-A *script* is a model's plan of several calls, which the saga runs as one call of a tool with ``script_tools``. A tool
-that is ``on_worker`` runs in its activity, so its result always comes from the record.
+A tool that is ``on_worker`` runs in its activity, so its result always comes from the record.
 """
 
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from langchain_core.tools import ToolException
 
 from countermand.agents.calls.langgraph_internals import is_pause
 from countermand.agents.calls.tool_code import Attempt
+from countermand.saga.driven.messages import Reply
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
@@ -24,7 +24,7 @@ from countermand.saga.model.pending import Queued
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import without_detail
-from countermand.tools.langchain.results import ExternalResult, as_plain
+from countermand.tools.langchain.results import ExternalResult, as_json, as_plain
 from countermand.tools.langchain.saga_tool import Invocation, message_in, text_of
 
 
@@ -32,14 +32,14 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
     """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
     definition = invocation.tool.definition
     call_id = invocation.call_id
-    # A dry run makes up the result of each call. A script still runs, and computes its own result from those.
-    if dry_run and not definition.script_tools:
+    # A dry run makes up the result of each call.
+    if dry_run:
         return _simulated(invocation, recorded)
     if definition.tool.outbox:
         # A queued call has not run yet, and so has no result of the tool's own type.
         return _as_content(invocation, recorded if call_id else Queued())
-    if definition.script_tools or (definition.on_worker and call_id):
-        # A script's result has no type. And a model needs only the JSON of a worker's result.
+    if definition.on_worker and call_id:
+        # A model needs only the JSON of a worker's result.
         return recorded
 
     result = definition.results.restore(load(definition.tool.result, recorded))
@@ -78,6 +78,22 @@ def refusal(invocation: Invocation, attempt: Attempt, error: str, *, warning: st
         return attempt.refused[0]
     text = masked_refusal(without_detail(_text_of_refusal(invocation, attempt, error))) + warning
     return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
+
+
+def of_inner_call(invocation: Invocation, attempt: Attempt, reply: Reply) -> object:
+    """Give a composite tool its call's recorded result, which is the same on every repeat. Raises ``ToolRefused``."""
+    if reply.result is None:
+        if attempt.raised and is_pause(attempt.raised):
+            raise attempt.raised
+        raise ToolRefused(masked_refusal(without_detail(_text_of_refusal(invocation, attempt, reply.error))))
+
+    result = as_json(as_plain(ExternalResult.model_validate(reply.result)))
+    match result:
+        case [content, _artifact] if _returns_pair(invocation):
+            # A model must not read the artifact.
+            return content, None
+        case _:
+            return _as_content(invocation, result)
 
 
 def with_repeat_note(invocation: Invocation, result: object) -> object:

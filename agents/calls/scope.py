@@ -11,19 +11,21 @@ A run is *tainted* once it has read text that a third party may have written (``
 """
 
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import NoReturn
+from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
+from countermand.agents.calls.composite import track_composite_call
 from countermand.agents.calls.entries import CallSite
 from countermand.agents.calls.step import StepCall
-from countermand.agents.calls.task import Task
+from countermand.agents.calls.task import CompositeCall, Task
 from countermand.agents.calls.tool_code import running_tool
 from countermand.agents.calls.transaction import Transaction, TransactionOptions
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
@@ -32,6 +34,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.calls import is_simulated
 from countermand.saga.policy.taint import untrusted_values
+from countermand.tools.langchain.composite import CompositeTool
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool, error_in
 
@@ -162,6 +165,25 @@ class CallScope:
             return self.transaction.save_reads
         return None
 
+    def composite_call(
+        self, tool: CompositeTool, args: JsonObject, call_id: str | None, run_id: UUID
+    ) -> AbstractContextManager[None]:
+        """Surround the code of a composite tool, whose LangChain run is ``run_id``. Raises ``CountermandError``."""
+        transaction = self.transaction
+        transaction.check_open()
+        task = self._task_for_step(self.task(), tool.placeholder)
+
+        # The saga never sees this call, and so can't apply a rule to it.
+        policy = transaction.options.policy or Policy()
+        if _is_excluded(tool.name, policy):
+            self._stop(f"the policy does not allow {tool.name!r}: list it in Policy(tools=...), or remove the tool")
+        if tool.name in policy.ruled_tools:
+            self._stop(f"the policy has a rule for {tool.name!r}, which is no step: set it for the tools that it calls")
+
+        # A pause would start the saga, to keep this call. Its principal can be read only here, within a task.
+        transaction.apply_options()
+        return track_composite_call(transaction, task, CompositeCall(tool, call_id, run_id), args)
+
     def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
         """Record a call with invalid arguments as refused, so that the run does not commit unless it is corrected."""
         task = self.task()
@@ -242,8 +264,9 @@ class CallScope:
 
         # In a dry run, a provider would know nothing of the made-up results of earlier steps.
         uses_made_up_value = transaction.options.dry_run and is_simulated(args)
+        is_inner = task is not None and task.composite_call_of(invocation) is not None
         step = None
-        if uses_made_up_value or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+        if uses_made_up_value or is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
         elif tool.trust.untrusted_output:
             # A pause would start the saga, to keep the taint. Its principal can be read only here, within a task.

@@ -8,9 +8,8 @@ A call may be sent more than once before it has its outcome::
 
 During a request, the saga hands each attempt back to the caller, where the tool's code runs (``tool_code.py``).
 
-A call is *pending* if its provider has accepted it and will finish it later. A *script* is one call in which a model
-plans several calls of other tools, its ``script_tools``; the saga makes those itself. A transaction is *strict* if it
-has the default ``rollback="on_refusal"``.
+A call is *pending* if its provider has accepted it and will finish it later. A transaction is *strict* if it has the
+default ``rollback="on_refusal"``.
 """
 
 import uuid
@@ -51,7 +50,7 @@ from countermand.agents.calls.positions import CALLED
 from countermand.agents.calls.task import Task, agent_in
 from countermand.agents.calls.tool_code import Attempt, ToolCode
 from countermand.agents.calls.transaction import Transaction, logger
-from countermand.saga.driven.messages import CallDetails, CallRequest, DescribedTool, Reply, describe
+from countermand.saga.driven.messages import CallDetails, CallRequest, Reply, describe
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -65,10 +64,9 @@ from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaSta
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.saga.policy.limits import SessionState
-from countermand.saga.policy.ownership import checked_ids, returned_kinds
+from countermand.saga.policy.ownership import returned_kinds
 from countermand.tools.langchain import namesakes
-from countermand.tools.langchain.saga_tool import Definition, Invocation
+from countermand.tools.langchain.saga_tool import Invocation
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -108,20 +106,21 @@ class StepCall:
         self._task = task
         self._invocation = invocation
         self._tool = invocation.tool.declaration
-        self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
-        # The tool that runs a script is a read, but the memo counts the script as one effect.
-        self._is_read = self._tool.effect is Effect.READ and not self._script_tools
+        self._is_read = self._tool.effect is Effect.READ
+        self._outer = task.composite_call_of(invocation)
         self._agent = agent_in(invocation.config.get("metadata") or {})
 
         # A hand-written tool node passes on no call id. The model's last message then shows that it has asked.
         has_call_id = invocation.call_id is not None
         calls_in_message = task.calls_of(self._tool.name)
-        self._by_model = has_call_id or calls_in_message > 0
+        is_inner = self._outer is not None
+        self._by_model = has_call_id or is_inner or calls_in_message > 0
         is_in_subgraph = len(task.position) > 1 and task.position[-1].graph != CALLED
         self._site = CallSite(
             task.position,
             # If the message has only one call of the tool, a second call from that node is the node's own retry.
-            by_model=has_call_id or calls_in_message > 1,
+            by_model=has_call_id or is_inner or calls_in_message > 1,
+            is_inner=is_inner,
             only_call=task.only_call == self._tool.name,
             job=task.job() if self._by_model and is_in_subgraph else "",
             injected=injected_by_caller(invocation),
@@ -143,11 +142,12 @@ class StepCall:
     def _describe(self, entry: Entry, args: JsonObject, *, excused: bool) -> None:
         """Give the memo what it needs to judge the call without its tool, as in the process that resumes the run."""
         entry.job = self._site.job or entry.job
-        entry.add_id(self._invocation.call_id)
+        # The result of an inner call reaches its model within the answer to the outer one.
+        entry.add_id((self._outer or self._invocation).call_id)
         entry.excused = excused
         entry.queued = self._tool.outbox
-        # ``once_per`` takes a lock on its action, and a script may call a tool that has locks.
-        entry.locks = bool(self._tool.locks or self._tool.once_per or self._script_tools)
+        # ``once_per`` takes a lock on its action.
+        entry.locks = bool(self._tool.locks or self._tool.once_per)
         entry.shared = self._transaction.is_shared(self._tool.name)
         entry.by_namesake = self._transaction.graph_tools.is_namesake(self._tool)
         entry.parameters = parameters_of(self._tool)
@@ -252,6 +252,8 @@ class StepCall:
 
         if reply.ended is not None:
             self._stop_run(reply.ended.report.state)
+        if self._outer:
+            return results.of_inner_call(self._invocation, attempt, reply)
         if reply.result is None:
             return results.refusal(self._invocation, attempt, reply.error, warning=self._warning())
         if attempt.returned:
@@ -303,8 +305,9 @@ class StepCall:
 
     async def _await_siblings(self) -> None:
         """Wait for the calls of the same message that come first. Raises as ``Siblings.await_turn``."""
-        run_manager = self._invocation.run_manager
-        place = self._task.places.get(run_manager.run_id) if run_manager else None
+        # An inner effect waits in the place of its outer call.
+        run = self._outer if self._outer and not self._is_read else self._invocation.run_manager
+        place = self._task.places.get(run.run_id) if run else None
         # A message's only call has no place. A repeat of a call that is done has no new effect to put in order.
         if place is not None and not self._entry.done:
             await place.siblings.await_turn(place.call, self._tool, is_repeat=self._is_repeat)
@@ -363,9 +366,6 @@ class StepCall:
         if self._code.answers.places:
             # The tool's code has called ``interrupt()``. A repeat won't run that code, and must skip its answers.
             entry.interrupts = len(self._code.answers.places)
-        if self._script_tools:
-            # Only the saga knows whether the script has really called an irreversible tool.
-            entry.pivots = reply.pivoted
         return reply
 
     def _with_edits(self) -> Invocation:
@@ -375,11 +375,6 @@ class StepCall:
             if isinstance(answer.decision, Edit):
                 invocation = edited(invocation, answer.decision)
         return invocation
-
-    @property
-    def _tools(self) -> list[AnyTool]:
-        """The tools whose effects the call may have."""
-        return self._script_tools or [self._tool]
 
     def _check_may_be_made(self, args: JsonObject) -> None:
         """Apply the rules that need the run's memo or its thread, which the saga lacks. Raises ``PolicyRefused``."""
@@ -393,7 +388,7 @@ class StepCall:
             raise PolicyRefused(REPEAT, refusal)
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
-        entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in self._tools)
+        entry.pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
         if entry.done:
             # A repeat only gets its earlier result.
             return
@@ -430,10 +425,10 @@ class StepCall:
         tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
         result_schema = definition.results.schema() if transaction.options.dry_run else None
         # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
-        may_repeat_what_remains = any(map(transaction.remains.may_be_repeated_by, self._tools))
+        may_repeat_what_remains = transaction.remains.may_be_repeated_by(self._tool)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
-        shares_task = bool(self._invocation.call_id) and self._task.only_call is None
+        shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)
         edit = answer.decision if answer and isinstance(answer.decision, Edit) else None
 
         return CallDetails(
@@ -441,26 +436,18 @@ class StepCall:
             tool=describe(tool, result_schema),
             queue=None if runs_on_any_worker else engine.own_queue,
             environment=tuple(engine.environment.items()),
-            seen=self._relevant_reads(args),
+            seen=transaction.reads.state_for(self._tool, args),
             reason=answer.decision.message if answer and isinstance(answer.decision, Verdict) else "",
             context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
             is_edited=edit is not None,
             unwritten=edit.unwritten(args) if edit else (),
             ask=REPEAT if may_repeat_what_remains else None,
             agent=self._agent,
-            script_tools=script_tools_of(definition),
             shares_task=shares_task and answer is not None,
             waited_for_locks=stalled,
             policy=self._policy_to_send(),
             new_names=namesakes.new_names(),
         )
-
-    def _relevant_reads(self, args: JsonObject) -> SessionState:
-        """The part of the run's reads on which the policy's verdict depends. A script's arguments are not known yet."""
-        reads = self._transaction.reads
-        if self._script_tools:
-            return reads.state_for_script(self._script_tools)
-        return reads.state_for(self._tool, args)
 
     def _policy_to_send(self) -> Policy:
         """This release's policy, whose rules the saga adds to its own; an empty one if the saga has the same."""
@@ -478,7 +465,7 @@ class StepCall:
 
         A tool that is ``on_worker`` has no code in the graph: its activity runs the function, with only the arguments.
         """
-        if not self._invocation.tool.definition.on_worker or self._script_tools:
+        if not self._invocation.tool.definition.on_worker:
             return None
         served = tools_of(await self._transaction.engine.client())
         return served if served.get(self._tool.name) is self._tool else None
@@ -486,6 +473,9 @@ class StepCall:
     def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> AnyTool:
         """The tool, set to refuse the ids that a model may have guessed."""
         tool = self._transaction.reads.with_id_checks(self._tool, args)
+        if self._outer:
+            inner_tools = [each.declaration for each in self._outer.tool.tools]
+            tool = tool.with_argument_ids(returned_kinds(self._tool, args, inner_tools))
         if served_by is None:
             return tool
         # The types of their results say which ids come from tools, even before any tool has returned one.
@@ -630,14 +620,3 @@ def is_for_pending(interrupt: Interrupt) -> bool:
 def log_pending(pending: PendingStep, saga_id: str) -> None:
     """Log why a call blocks. The step's URL is left out, since whoever has it can act in the user's place."""
     logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)
-
-
-def script_tools_of(definition: Definition) -> tuple[DescribedTool, ...]:
-    """The tools that a script may call, with what the saga needs to plan it."""
-    tools = [each.tool for each in definition.script_tools]
-    described: list[DescribedTool] = []
-    for each in definition.script_tools:
-        # The result types say which kinds of ids come from tools. A description has no types, so we decide that here.
-        tool = each.tool.with_argument_ids(checked_ids(each.tool, tools))
-        described.append(describe(tool, each.results.schema()))
-    return tuple(described)

@@ -12,6 +12,17 @@ from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.positions import Position
 from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction
+from countermand.tools.langchain.composite import CompositeTool
+from countermand.tools.langchain.saga_tool import Invocation
+
+
+@dataclass(frozen=True)
+class CompositeCall:
+    """A running call of a composite tool, with the id that a model has given it and its LangChain run."""
+
+    tool: CompositeTool
+    call_id: str | None
+    run_id: UUID
 
 
 @dataclass
@@ -32,6 +43,7 @@ class Task:
         on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
             releases its calls if that run, or one around it, fails.
         places: The places of its running calls among those of their message, by the LangChain runs of their tools.
+        composite_calls: Its running calls of composite tools, by their LangChain runs.
     """
 
     position: Position = ()
@@ -44,6 +56,7 @@ class Task:
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
     places: dict[UUID, Place] = field(default_factory=dict[UUID, Place])
+    composite_calls: dict[UUID, CompositeCall] = field(default_factory=dict[UUID, CompositeCall])
 
     @property
     def is_left_over(self) -> bool:
@@ -55,6 +68,11 @@ class Task:
         if self.outer is None:
             return [self]
         return [self, *self.outer.lineage()]
+
+    def composite_call_of(self, invocation: Invocation) -> CompositeCall | None:
+        """The composite call whose own code makes a call, if there is one."""
+        parent_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
+        return self.composite_calls.get(parent_run) if parent_run else None
 
     def calls_of(self, tool: str) -> int:
         """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""

@@ -263,9 +263,8 @@ class Transaction:
         self.model_calls = 0
         self.save_reads: Work[None] | None = None
 
-        # The tools that were prepared for a step, and the names of those that a script may call.
+        # The tools that were prepared for a step.
         self._tools: dict[str, Definition] = {}
-        self._script_tools: set[str] = set()
         # None until the ``principal`` option was applied. ``remote.start`` has a default principal even before that.
         self._principal: Principal | None = None
         engine.transactions.add(self)
@@ -409,11 +408,6 @@ class Transaction:
         """
         tool = definition.tool
         policy = self.options.policy or Policy()
-        # If the tool runs a model's plan script, the saga may call each of these tools without asking us again.
-        for script_tool in definition.script_tools:
-            self._script_tools.add(script_tool.tool.name)
-            self.prepare(script_tool)
-
         if self.is_finished:
             # The call comes from background work that has outlived its run or block.
             raise NoTransaction(tool.name)
@@ -456,14 +450,14 @@ class Transaction:
         """Raise ``ToolDeclarationError`` if the saga has used another tool of the same name, and could confuse the two.
 
         A saga finds an undo or a probe by its tool's name, so two tools may share a name only if they share those
-        functions, as the file tools of two folders do. A queued or scripted call is itself found by name, and could
-        run the wrong tool.
+        functions, as the file tools of two folders do. A queued call is itself found by name, and could run the wrong
+        tool.
         """
         tool = definition.tool
         first = self._tools.setdefault(tool.name, definition)
         if first.tool is tool:
             return
-        is_called_by_name = tool.outbox or first.tool.outbox or tool.name in self._script_tools
+        is_called_by_name = tool.outbox or first.tool.outbox
         if is_called_by_name or not definition.has_functions_of(first):
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
 

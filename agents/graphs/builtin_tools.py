@@ -1,6 +1,5 @@
-"""Countermand's own tools for any graph: to commit or abort its saga, and to run a model's scripts."""
+"""Countermand's own tools for any graph: to commit or abort its saga, and to run code in a sandbox."""
 
-from dataclasses import replace
 from datetime import datetime
 from typing import Annotated, Any, NotRequired
 
@@ -15,43 +14,16 @@ from countermand.agents.calls.caller import SyncCaller
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Transaction
-from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
+from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Effect
-from countermand.tools.builtin import plan_script, toolset
 from countermand.tools.builtin import run_script as sandboxed
-from countermand.tools.declaration import Declaration
+from countermand.tools.builtin import toolset
 from countermand.tools.langchain.declaring import declare_typed
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
 
 run_script: SagaTool = declare_typed(sandboxed.run_script)
 revoke_transaction: SagaTool = declare_typed(toolset.revoke_transaction)
-
-
-def plan_script_tool(*tools: SagaTool) -> SagaTool:
-    """Return the tool ``run_plan_script``, with which a model makes many calls by one Python script.
-
-    The script is planned without effects, approved once if one of its calls needs that, and undone if it fails. Its
-    calls run on any process of the application, as queued calls do, so they get nothing that a graph injects.
-
-    Args:
-        tools: The declared tools that a script may call.
-
-    Raises:
-        ToolDeclarationError: There is no tool, or one is not declared.
-
-    Example::
-
-        agent = sagas.wrap(create_agent(model, [book_flight, plan_script_tool(book_flight)]))
-    """
-    if not tools or not all(hasattr(tool, "definition") for tool in tools):
-        raise ToolDeclarationError("pass the tools that a script may call, each declared, as with @read_only")
-    # The tool itself has no effect: only the script's calls have. With ``alternatives``, a call with a corrected
-    # ``script`` makes up for one that was refused, which would otherwise roll the run back.
-    script = declare_typed(plan_script.run_plan_script, Declaration(Effect.READ, {}, alternatives=["script"]))
-    script.definition = replace(script.definition, script_tools=tuple(tool.definition for tool in tools))
-    script.description += f"\n\nIt can call: {', '.join(tool.name for tool in tools)}."
-    return script
 
 
 # The middleware for sagas over several messages: the model says when one is complete.

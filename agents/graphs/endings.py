@@ -295,9 +295,9 @@ class Endings:
         """Release a successful call that its node answers with an error, as when a middleware fails after the tool."""
         if answer.status != "error":
             return
-        entry = self._memo.call_in_superstep(speaker.position, answer.tool_call_id)
-        if entry and entry.has_result and not entry.superseded and entry.position == speaker.position:
-            self._memo.result_dropped(entry)
+        for entry in self._memo.calls_in_superstep(speaker.position, answer.tool_call_id):
+            if entry.has_result and not entry.superseded and entry.position == speaker.position:
+                self._memo.result_dropped(entry)
 
     def _remember_as_tool(self, left: _OpenCall) -> None:
         """Note that a call was answered, so that its agent's later calls of that name expect an answer too."""

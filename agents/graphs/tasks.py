@@ -424,7 +424,8 @@ class TaskWatcher(GraphCallbackHandler):
         declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
         sibling = Sibling(call["name"], call["id"], declared[0] if declared else None)
         # A call that has ended in a paused superstep has no answer in the state yet. Only the memo knows of it.
-        earlier = self._memo.call_in_superstep(execution.task.position, call["id"])
+        made = self._memo.calls_in_superstep(execution.task.position, call["id"])
+        earlier = made[0] if made else None
         if answer is not None:
             sibling.status = Status.FAILED if answer.status == "error" else Status.SUCCEEDED
         elif earlier is not None and earlier.refusal and not earlier.released:

@@ -12,12 +12,11 @@ from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema, StringConstraints, ValidatorFunctionWrapHandler, WrapValidator
 from typing_extensions import override
 
-from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, abort_transaction, plan_script_tool
+from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, abort_transaction
 from countermand.agents.graphs.turn_middleware import TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.scripted import OfflineModel
 from countermand.agents.serving.state import ChatGraph
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit
@@ -25,6 +24,8 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.langchain.declaring import declare_typed
 from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
+from countermand.tools.scripts.tool import plan_script_tool
 
 AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 """Also part of the name of the tool that hands over to the agent, in which model providers allow no dots."""
@@ -125,10 +126,11 @@ def create_member(
     )
 
 
-def _tools_of(agent: Agent, loaded: Toolset) -> list[SagaTool]:
+def _tools_of(agent: Agent, loaded: Toolset) -> list[BaseTool]:
     """An agent's tools as a graph takes them."""
-    if unknown := set(agent.tools) - set(loaded):
-        raise TeamInvalid(f"{agent.name} has the unknown tool {min(unknown)!r}: use one of {', '.join(sorted(loaded))}")
+    known = {*loaded, RUN_PLAN_SCRIPT}
+    if unknown := set(agent.tools) - known:
+        raise TeamInvalid(f"{agent.name} has the unknown tool {min(unknown)!r}: use one of {', '.join(sorted(known))}")
 
     # ``loaded[name]`` is only a tool's declaration. ``declared`` has the objects that the application passed in.
     declared = {member.declaration.name: member for member in loaded.declared}
@@ -145,7 +147,7 @@ def _tools_of(agent: Agent, loaded: Toolset) -> list[SagaTool]:
             tools.append(declare_typed(loaded[name]))
 
     if RUN_PLAN_SCRIPT not in agent.tools:
-        return tools
+        return [*tools]
     if not tools:
         raise TeamInvalid(f"{agent.name} has {RUN_PLAN_SCRIPT}, but no tool that a script could call: give it one")
     return [*tools, plan_script_tool(*tools)]

@@ -52,7 +52,6 @@ from countermand.saga.revocation.job import RevocationJob, read_preview, revoke_
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
-from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 from countermand.tools.top_level import holders_of
 
@@ -164,8 +163,6 @@ class CountermandPlugin(SimplePlugin):
                 contexts.keep_turn,
                 contexts.add_settlements,
                 summary_of_turn,
-                continue_script,
-                check_arguments,
                 count_in_day,
                 result_of_turn,
                 read_page,

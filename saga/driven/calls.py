@@ -7,12 +7,12 @@ request has a new id, and the call keeps its *identity*::
     request 2, identity A    becomes step 1, and is answered with its result
     request 3, identity A    gets that result again, and nothing is called
 
-A *script* is one call that makes several others (``scripts.py``). A step is *pending* while its provider has accepted
-the call and not finished it, and *queued* while it waits in the outbox for the commit.
+A step is *pending* while its provider has accepted the call and not finished it, and *queued* while it waits in the
+outbox for the commit.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -21,13 +21,10 @@ from temporalio import workflow
 
 from countermand.saga.driven.messages import Reply
 from countermand.saga.execution.step import Step
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
-from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Call, Consent
-from countermand.saga.policy.script import ScriptPlan
 
 
 class Question(NamedTuple):
@@ -61,13 +58,11 @@ class CallState:
         identity: Chosen by the client, from the call's place in its run.
         step: Its latest step. A call that was refused gets another one when it is sent again.
         running: The task that makes that step.
-        own_result: The result of a script or of a simulated call, which no step has.
+        own_result: The result of a simulated call, which no step has.
         unanswered: Its request that waits for a pending step.
         question: Its open request for approval, or one whose decision it has yet to use.
         last_question: The latest of its requests for approval, also after that was closed.
         rejection: A person's refusal, which also answers every later request.
-        plan: For a script, what a dry run of it has found, while that waits for an approval.
-        half_done: For a script, the error that has stopped it after some of its effects.
     """
 
     identity: str
@@ -78,16 +73,13 @@ class CallState:
     question: Question | None = None
     last_question: Question | None = None
     rejection: Consent | None = None
-    plan: ScriptPlan | None = None
-    half_done: ToolRefused | None = None
 
     @property
     def result(self) -> JsonObject | None:
         """What a repeat of the call gets; None unless the call is done or queued."""
         if self.own_result is not None:
             return self.own_result
-        # The step of a script only says that the script has started.
-        if self.step is None or self.step.tool.name == RUN_PLAN_SCRIPT:
+        if self.step is None:
             return None
         return result_of(self.step)
 
@@ -119,9 +111,8 @@ class Calls:
         self.steps: dict[str, Step] = {}
         self.cancelled: set[str] = set()
         self._calls: dict[str, CallState] = {}
-        # The identities of the calls that are being served, and of the script among them, which runs alone.
+        # The identities of the calls that are being served.
         self._in_flight: set[str] = set()
-        self._alone: str | None = None
 
     def named(self, identity: str) -> CallState:
         """The call with this identity; a new one if no request has had it yet."""
@@ -135,49 +126,23 @@ class Calls:
 
     def done(self) -> tuple[str, ...]:
         """The identities of the calls that a client has to account for: they have their effect, or may at any time."""
-        identities: list[str] = []
-        for identity, call in self._calls.items():
-            is_running_script = identity == self._alone
-            if call.result is not None or call.outlives_sender or is_running_script:
-                identities.append(identity)
-        return tuple(identities)
+        return tuple(call.identity for call in self._calls.values() if call.result is not None or call.outlives_sender)
 
     def is_in_flight(self, call: CallState) -> bool:
         """Whether a request of a call is being served."""
         return call.identity in self._in_flight
 
     @asynccontextmanager
-    async def turn_of(
-        self, call: CallState, *, alone: bool, has_pending_step: Callable[[], bool]
-    ) -> AsyncGenerator[None]:
-        """Wait until a request may be served, and mark its call as in flight for the body.
-
-        The requests of one call take turns. A script may undo steps, so it runs ``alone``.
-
-        Raises:
-            ToolRefused: A script would have to wait for a pending step, which may take days.
-        """
-
-        def must_wait() -> bool:
-            if self.is_in_flight(call) or self._alone is not None:
-                return True
-            # A script waits for the other calls, unless one of them is pending. Then it is refused below.
-            return alone and bool(self._in_flight) and not has_pending_step()
-
+    async def turn_of(self, call: CallState) -> AsyncGenerator[None]:
+        """Wait until no other request of a call is being served, and mark the call as in flight for the body."""
         # Several requests may wake at once, and the first of them makes the others wait again.
-        while must_wait():
-            await workflow.wait_condition(lambda: not must_wait())
-        if alone and self._in_flight:
-            raise ToolRefused("another call is still pending: wait for its result first")
+        while self.is_in_flight(call):
+            await workflow.wait_condition(lambda: not self.is_in_flight(call))
         self._in_flight.add(call.identity)
-        if alone:
-            self._alone = call.identity
         try:
             yield
         finally:
             self._in_flight.remove(call.identity)
-            if alone:
-                self._alone = None
 
     def cancel(self, request_id: str) -> None:
         """Stop the step of a request and undo it, unless it is irreversible. The saga stays open."""

@@ -251,7 +251,6 @@ class CallDetails(Frozen):
         unwritten: The arguments of an edited call whose values its user has not written, such as defaults.
         ask: A rule of the client's own by which the call needs an approval.
         agent: The agent that chose the call; by default the transaction's.
-        script_tools: If the call is a plan script, the tools that it may call.
         shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
         waited_for_locks: How much of its ``lock_timeout`` the call has used in its process.
         policy: The client's, unless the saga is known to have the same. A later release may have further rules.
@@ -269,7 +268,6 @@ class CallDetails(Frozen):
     ask: str | None = None
     context: RecordedContext = ()
     agent: str | None = None
-    script_tools: tuple[DescribedTool, ...] = ()
     shares_task: bool = False
     waited_for_locks: timedelta = timedelta()
     policy: Policy = Policy()
@@ -325,7 +323,7 @@ class Ended(Frozen):
 class Reply(Frozen):
     """The result of a request, or why there is none.
 
-    ``repeated``: the result is an earlier call's (``once_per``). ``pivoted``: a script left the saga past its pivot.
+    ``repeated``: the result is an earlier call's (``once_per``).
     """
 
     result: JsonObject | None = None
@@ -333,7 +331,6 @@ class Reply(Frozen):
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
-    pivoted: bool = Field(default=False, exclude_if=not_)
     ended: Ended | None = None
 
 

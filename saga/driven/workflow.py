@@ -7,7 +7,7 @@ That code, the *client*, sends each call as an update, and at last says how the 
     end, roll back       step 1 is undone; the reply has the report
 
 A client that dies sends no end, so the saga has a lease (``lease.py``). This module has the requests and the saga's
-end. ``calls.py`` has the state of each call, ``questions.py`` its approval, and ``scripts.py`` runs plan scripts.
+end. ``calls.py`` has the state of each call, and ``questions.py`` its approval.
 
 A step is *pending* while its provider has accepted the call and not finished it, which may take days. The subclass
 ``GraphTurn`` starts its clients itself, and replaces one that is lost. The steps that were running in the lost client
@@ -45,7 +45,6 @@ from countermand.saga.driven.messages import (
 )
 from countermand.saga.driven.model_log import ModelLog
 from countermand.saga.driven.questions import Questions, refusal_after_answer
-from countermand.saga.driven.scripts import Scripts
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.journal import repeated_steps
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
@@ -55,9 +54,9 @@ from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.calls import Admitted, Call, Caller
+from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.limits import Carried, SessionState
-from countermand.saga.policy.script import DryRun, checking_ids
 from countermand.saga.transaction import commit_or_roll_back
 
 HAS_ENDED = "the transaction has ended"
@@ -93,7 +92,6 @@ class ApplicationSaga:
         self._lease = Lease(start.lease, start.holder)
         self._calls = Calls()
         self._questions = Questions(self._saga, self._guard, start, self._is_over)
-        self._scripts = Scripts(self._saga, self._guard, self._dry_run, prepare=self._prepare, admit=self._register)
         # The number of the client whose requests count. It stays 0 unless the saga starts its clients itself.
         self._client = 0
         # What clients have stored for their successors, and the number of the latest notes of each writer.
@@ -377,9 +375,6 @@ class ApplicationSaga:
         reply = await self._reply_unless_pending(request, state)
         if state.question is not None:
             reply = reply.model_copy(update={"approval": await self._questions.still_open(state.question)})
-        if request.details.script_tools:
-            # The client has not seen the script's calls, and so can't know whether one of them was irreversible.
-            return reply.model_copy(update={"pivoted": self._saga.pivoted})
         if state.is_repeated and reply.result is not None:
             return reply.model_copy(update={"repeated": True})
         return reply
@@ -487,7 +482,7 @@ class ApplicationSaga:
         return Reply(result=result, error=problem, ended=ended)
 
     async def _run(self, request: CallRequest, state: CallState) -> JsonObject | None:
-        """Return a call's result: an earlier one, a script's, a simulated one, or that of a new step."""
+        """Return a call's result: an earlier one, a simulated one, or that of a new step."""
         details = request.details
         self._learn(details.seen)
         if details.new_names or details.policy.ruled_tools:
@@ -498,8 +493,7 @@ class ApplicationSaga:
         if (running := self._adopt_orphan(request, state)) is not None:
             return await asyncio.shield(running)
 
-        is_script = bool(details.script_tools)
-        async with self._calls.turn_of(state, alone=is_script, has_pending_step=lambda: bool(self._saga.pending)):
+        async with self._calls.turn_of(state):
             if (result := state.result) is not None:
                 return result
             if details.shares_task:
@@ -508,10 +502,7 @@ class ApplicationSaga:
                 if refusal:
                     raise ToolRefused(refusal)
 
-            if is_script:
-                state.own_result = await self._scripts.run(request, state)
-            else:
-                state.own_result = await self._simulate(request)
+            state.own_result = await self._simulate(request)
             if state.own_result is not None:
                 return state.own_result
 
@@ -560,7 +551,7 @@ class ApplicationSaga:
     async def _admit(self, request: CallRequest) -> Admitted:
         """Register a call as a step, and tell the step in which process its code runs."""
         details = request.details
-        admitted = self._register(request, await self._prepare(request), details.ask)
+        admitted = self._register(request, await self._prepare(request))
         step = admitted.step
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
         # A call in the outbox is made at the commit, when this process may be gone. So it gets no queue.
@@ -578,18 +569,16 @@ class ApplicationSaga:
     async def _prepare(self, request: CallRequest) -> Call:
         """Turn a request into a call that the guard has checked and priced."""
         details = request.details
-        # The client says which arguments are ids that the session must own. But it has not seen the calls of its
-        # scripts, so the kinds of ids that those have returned are added here.
-        tool = checking_ids(details.tool.as_tool(), request.args, self._scripts.returned_ids)
+        tool = details.tool.as_tool()
         return await self._guard.prepare(tool, AnyObject(request.args), Caller(details.agent or self._start.agent))
 
-    def _register(self, request: CallRequest, call: Call, clients_rule: str | None) -> Admitted:
+    def _register(self, request: CallRequest, call: Call) -> Admitted:
         """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""
         # The validator has checked this too, but the client may have been replaced while its call was prepared.
         if request.client != self._client:
             raise ToolRefused("not run, because its worker was lost")
         state = self._calls.named(request.details.identity)
-        admitted = self._questions.admit(request, state, call, clients_rule)
+        admitted = self._questions.admit(request, state, call, request.details.ask)
         state.step = admitted.step
         self._calls.steps[request.id] = admitted.step
         return admitted

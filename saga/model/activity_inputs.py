@@ -9,8 +9,7 @@ from datetime import timedelta
 from operator import not_
 from typing import Annotated, Literal
 
-from pydantic import Field, JsonValue
-from pydantic.json_schema import SkipJsonSchema
+from pydantic import Field
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import CauseKind
@@ -56,13 +55,6 @@ _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending
 
 RESERVE_LIMIT = "reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit."""
-
-RUN_PLAN_SCRIPT = "run_plan_script"
-CONTINUE_SCRIPT = "continue_script"
-CHECK_ARGUMENTS = "check_script_arguments"
-
-MAX_CALLS = 50
-"""The maximum number of tool calls in one script."""
 
 
 class StepInput(Frozen):
@@ -214,51 +206,3 @@ def read_name(tool: AnyTool) -> str:
 def price_name(tool: AnyTool) -> str:
     """The activity type of a tool's price."""
     return f"{tool.name}.price"
-
-
-# A model's script and its progress: its tool calls, their answers, and its result.
-
-
-class PlanScript(Frozen):
-    """A script, and the plan that its dry run made."""
-
-    script: str = Field(
-        min_length=1,
-        max_length=20_000,
-        description=(
-            "Python. Your tools are functions: call them with keyword arguments, and they return their results as "
-            "dictionaries. A refused call raises RuntimeError. The last line's value is the script's result."
-        ),
-    )
-    plan: Annotated[SkipJsonSchema[tuple[JsonObject, ...]], Field(description="Set by the dry run.")] = ()
-
-
-class HostCall(Frozen):
-    """A tool call that a script makes."""
-
-    tool: str
-    args: JsonObject
-
-
-class AnsweredCall(Frozen):
-    """A call with its result; or the reason for its refusal, which the script receives as ``RuntimeError``."""
-
-    call: HostCall
-    result: JsonValue = None
-    refusal: str = ""
-
-
-class Continuation(Frozen):
-    """A script with the answers to its calls so far."""
-
-    script: str
-    answered: tuple[AnsweredCall, ...]
-
-
-class ScriptProgress(Frozen):
-    """Where a script is: it makes ``call`` next, or it failed with ``error``, or it ended with ``output``."""
-
-    call: HostCall | None = None
-    error: str = ""
-    output: JsonValue = Field(default=None, description="The value of the script's last line.")
-    printed: str = ""

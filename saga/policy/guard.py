@@ -82,7 +82,6 @@ class Guard:
         verdicts: All verdicts, in order.
         seen: What the session has read so far; ``session_state`` adds what this saga spent.
         simulated: In a dry run, the calls that count as made; otherwise None.
-        follows_values: Whether ``seen`` keeps what was read; only tools with sensitive arguments need that.
     """
 
     def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
@@ -96,7 +95,7 @@ class Guard:
         self.verdicts: list[Verdict] = []
         self.simulated: list[Call] | None = None
         # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
-        self.follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
+        self._follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
         self._open_calls: list[OpenCall] = []
@@ -358,7 +357,7 @@ class Guard:
         """Note that the session has read a result. Later calls may use the result's ids; its text may taint them."""
         tool = call.tool
         passages: list[Passage] = []
-        if self.follows_values:
+        if self._follows_values:
             passages = passages_of(tool, call.args, result, self.seen.passages, tainted=self.seen.tainted)
         learned = SessionState(
             tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)

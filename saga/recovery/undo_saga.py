@@ -11,14 +11,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from datetime import timedelta
 
-from pydantic import Field
+from pydantic import AliasPath, BaseModel, Field
 from temporalio import workflow
 from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import Actor
-from countermand.saga.driven.messages import CallRequest
+from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.resets import reset_since
@@ -167,6 +167,13 @@ async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, a
 # The tools of an application's saga, for a process that does not have its code.
 
 
+class _RecordedCall(BaseModel):
+    """The tools in a ``CallRequest`` of any release. In 0.4, one request could lead to the steps of several tools."""
+
+    tool: DescribedTool = Field(validation_alias=AliasPath("details", "tool"))
+    inner_tools: tuple[DescribedTool, ...] = Field(default=(), validation_alias=AliasPath("details", "script_tools"))
+
+
 async def tools_for(client: Client, saga_id: str) -> Toolset:
     """The tools by which to read a saga's steps: those that its history describes, or else the client's."""
     saga = await describe_workflow(client, saga_id)
@@ -174,14 +181,14 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
     if saga is None or saga.workflow_type not in APPLICATION_WORKFLOWS:
         return clients_tools
 
-    # Each call of an application arrived as an update, with a description of its tool and of its script's tools.
+    # Each call of an application arrived as an update, with a description of its tool.
     described: dict[str, AnyTool] = {}
     async for event in client.get_workflow_handle(saga_id).fetch_history_events():
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         if update.name != "countermand.call":
             continue
-        request = await decode(client.data_converter, update.args, CallRequest)
-        for description in (request.details.tool, *request.details.script_tools):
+        request = await decode(client.data_converter, update.args, _RecordedCall)
+        for description in (request.tool, *request.inner_tools):
             tool = description.as_tool()
             described[tool.name] = tool
     # ``recorded`` looks tools up by name, only to read and undo their steps.

@@ -6,6 +6,7 @@ from datetime import timedelta
 from pydantic import Field
 from temporalio import activity
 
+from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.history.restored import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.options import Execution, Guarantees, Monitoring, Trust
@@ -21,9 +22,9 @@ from countermand.saga.policy.daily_limits import (
     restart_model_use,
 )
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, revoke
-from countermand.tools.builtin.plan_script import run_plan_script
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorator import irreversible, read_only
+from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
@@ -143,13 +144,17 @@ def _revoked(report: SagaReport) -> Revoked:
     return Revoked(saga_id=report.id, state=report.state, left=left)
 
 
+_PLAN_SCRIPT_OF_0_4 = DescribedTool(
+    options={"name": RUN_PLAN_SCRIPT, "effect": "read"}, functions=(), undo=""
+).as_tool()
+"""Release 0.4 recorded the start of a plan script as a step. A revocation needs the tool of every step."""
+
 BUILTIN = Toolset(
     revoke_transaction,
     reserve_limit,
-    run_plan_script,
     run_script,
     extend_model_budget,
     # After a restore from a backup, a rollback has a placeholder step for what its saga may have done since the backup.
     # ``recorded`` lets a worker find that step's tool, which no workflow can call.
-    recorded={AFTER_BACKUP.name: AFTER_BACKUP}.get,
+    recorded={AFTER_BACKUP.name: AFTER_BACKUP, RUN_PLAN_SCRIPT: _PLAN_SCRIPT_OF_0_4}.get,
 )

@@ -1,4 +1,4 @@
-"""Restores a call's context variables and ``configurable`` for undos, probes, queued calls and calls from scripts.
+"""Restores a call's context variables and ``configurable`` for undos, probes and queued calls.
 
 Suppose that an application keeps its tenant in a context variable, and that ``book`` and its undo both read it. The
 undo runs later, in an activity. If it got the variable's default, it would report success for another tenant.

@@ -349,7 +349,7 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 def _forward(
     tool: BaseTool, parameters: StepParameters, results: Results, declared: Declaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """Build the function that runs the tool on a worker, without a graph: for plans, scripts and the outbox."""
+    """Build the function that runs the tool on a worker, without a graph: for plans and the outbox."""
     from_graph = _filled_by_graph(tool)
     run = on_application_loop(run_detached) if is_async(tool) else run_detached
 

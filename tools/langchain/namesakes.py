@@ -11,7 +11,6 @@ from weakref import WeakValueDictionary
 
 from temporalio import workflow
 
-from countermand.saga.model.activity_inputs import RUN_PLAN_SCRIPT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect
 
@@ -23,11 +22,13 @@ class _Name:
     Attributes:
         declarations: How often a tool was declared with this name.
         has_effect: Whether any of these tools was more than a read.
+        is_composite: Whether any of them was a ``CompositeTool``.
         alive: The tools that still exist. A key is a tool's options as text, and its ``id``.
     """
 
     declarations: int = 0
     has_effect: bool = False
+    is_composite: bool = False
     alive: WeakValueDictionary[tuple[str, int], AnyTool] = field(
         default_factory=WeakValueDictionary[tuple[str, int], AnyTool]
     )
@@ -40,7 +41,7 @@ _successors: dict[str, set[str]] = {}
 _lock = threading.Lock()
 
 
-def note(tool: AnyTool) -> None:
+def note(tool: AnyTool, *, is_composite: bool = False) -> None:
     """Note that a tool was declared."""
     if workflow.unsafe.in_sandbox():
         # The sandbox runs a workflow's module again. Its tools are copies that nothing calls.
@@ -53,6 +54,7 @@ def note(tool: AnyTool) -> None:
         name.declarations += 1
         if tool.effect is not Effect.READ:
             name.has_effect = True
+        name.is_composite |= is_composite
         name.alive[options, id(tool)] = tool
         for former in tool.formerly:
             _successors.setdefault(former, set()).add(tool.name)
@@ -93,9 +95,13 @@ def names() -> set[str]:
 
 
 def may_have_effect(name: str) -> bool:
-    """Whether any tool that was declared with this name has an effect, or runs scripts."""
-    # ``run_plan_script`` is declared as a read, but the calls of its script may have effects.
-    return name == RUN_PLAN_SCRIPT or (name in _names and _names[name].has_effect)
+    """Whether any tool that was declared with this name has an effect."""
+    return name in _names and _names[name].has_effect
+
+
+def may_be_composite(name: str) -> bool:
+    """Whether any tool with this name was a ``CompositeTool``."""
+    return name in _names and _names[name].is_composite
 
 
 def variants(name: str) -> list[AnyTool]:

@@ -77,7 +77,6 @@ class Definition:
         parameters: The parameters that its step fills.
         needs_principal: Whether one of its callbacks, such as its undo or probe, takes a ``principal`` parameter.
         on_worker: Whether the wrapped tool has only a schema, and the activity runs ``tool.forward`` on a worker.
-        script_tools: If the tool runs plan scripts, the tools that the scripts may call.
     """
 
     tool: AnyTool
@@ -86,7 +85,6 @@ class Definition:
     parameters: StepParameters
     needs_principal: bool = False
     on_worker: bool = False
-    script_tools: tuple["Definition", ...] = ()
 
     def has_functions_of(self, other: "Definition") -> bool:
         """Whether both were declared with the very same undo, probe, price and checks of ownership.

@@ -28,9 +28,9 @@ from pydantic_monty import (
     ResourceLimits,
 )
 
-from countermand.saga.model.activity_inputs import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, TEXT_BYTES
 from countermand.saga.model.types import JSON_OBJECT
+from countermand.tools.scripts.progress import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 from countermand.tools.scripts.values import Budget, TooLarge
 
 MAX_PRINTED = 10_000

@@ -86,8 +86,7 @@ class RecordedProviders(ToolInterceptor):
         is_real = self._player.real.includes(tool)
 
         handoff = self._sagas.activities.handoffs.get(step.call.request or "")
-        # The calls that a script makes share its request, and so find a handoff that is for the script's own tool.
-        if handoff and handoff.tool.name == tool and not handoff.detached:
+        if handoff and not handoff.detached:
             # The tool's code runs in the graph, where the player answers for it.
             if not is_real:
                 # With ``tracking``, the activity would read the call's object from the real provider.

@@ -31,7 +31,6 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
-from countermand.tools.builtin.plan_script import run_plan_script
 from countermand.tools.langchain.declaring import declare_typed
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import says
@@ -90,7 +89,7 @@ class OwnWorkflow:
 class EntryPoints:
     """Each method runs a job to its end, and sets ``saga_id`` before its first call."""
 
-    NAMES: ClassVar = ("chat", "script", "swarm", "plan", "transaction", "driven", "driven_script")
+    NAMES: ClassVar = ("chat", "script", "swarm", "plan", "transaction", "driven")
 
     client: Client
     queue: str
@@ -128,11 +127,6 @@ class EntryPoints:
             await asyncio.gather(*(self._drive(driven, self.request(BANK[tool], args)) for tool, args in group))
         await driven.end(EndRequest(commit=True))
 
-    async def driven_script(self, job: Job) -> None:
-        driven = self._open(job)
-        await self._drive(driven, self.request(run_plan_script, _script(job), *BANK.values()))
-        await driven.end(EndRequest(commit=True))
-
     def _serve(self, job: Job) -> ServedGraph:
         declared = [declare_typed(tool) for tool in BANK.values()]
         tools = [*declared, plan_script_tool(*declared)]
@@ -145,10 +139,9 @@ class EntryPoints:
         start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
         return DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
 
-    def request(self, tool: AnyTool, args: JsonObject, *script_tools: AnyTool) -> CallRequest:
+    def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""
-        described = tuple(describe(each, each.result.model_json_schema()) for each in script_tools)
-        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue, script_tools=described)
+        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue)
         return CallRequest(id=details.identity, tool=tool.name, args=args, details=details)
 
     async def grant(self, approval_id: str, by: str = "ada") -> None:

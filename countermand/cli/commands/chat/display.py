@@ -16,11 +16,9 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import INTERRUPT
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
-from countermand.saga.model.activity_inputs import PlanScript
 from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport
 from countermand.saga.model.types import Outcome
-from countermand.tools.builtin.plan_script import run_plan_script
 
 _OUTCOMES = {
     None: ("running …", "yellow"),
@@ -168,12 +166,7 @@ def _read(prompt: str) -> str:
 def describe(console: Console, request: ApprovalRequest) -> None:
     """Show the call that waits for approval."""
     who = request.agent or "The plan"
-    if request.tool == run_plan_script.name:
-        args = PlanScript.model_validate(request.args)
-        console.print(f"{who} wants to run this script:", style="bold")
-        console.print(indent(args.script, "    "), markup=False, soft_wrap=True)
-        console.print(plan_table(map(PlanLine.model_validate, args.plan)))
-    elif _is_question(request):
+    if _is_question(request):
         console.print(f"{who} asks: {one_line(str(request.args.get('question')))}", style="bold", markup=False)
     else:
         _describe_call(console, who, request)

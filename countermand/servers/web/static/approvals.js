@@ -3,7 +3,6 @@
 import { data } from "./api.js";
 import { act, app, may } from "./app.js";
 import { h, icon } from "./dom.js";
-import { planned } from "./plan.js";
 import { fields, moment, money, sagaLink, title } from "./words.js";
 
 export const approvals = {
@@ -68,7 +67,6 @@ export function approvalForm(request, subjects) {
     await act("approvals", { id: request.id, digest: request.digest, granted, reason });
     for (const button of buttons) button.disabled = false;
   };
-  const isScript = request.tool === "run_plan_script";
   return h(
     "form",
     { class: "approval", "data-key": `approve-${request.id}`, onsubmit: (event) => event.preventDefault() },
@@ -76,19 +74,17 @@ export function approvalForm(request, subjects) {
       "p",
       null,
       request.agent ? ["The agent ", h("strong", null, request.agent)] : "The plan",
-      isScript ? " wants to run this script" : [" wants to call ", h("code", null, request.tool)],
+      [" wants to call ", h("code", null, request.tool)],
       request.cost && [" for ", h("strong", null, money(request.cost))],
       ".",
     ),
-    isScript
-      ? [h("pre", { tabindex: 0 }, request.args.script), planned(request.args.plan)]
-      : purchase(request, subjects),
+    purchase(request, subjects),
     request.current && [h("h3", null, "Current values"), fields(request.current)],
     request.origins.map((origin) => h("p", null, h("strong", null, "Check: "), `${origin}.`)),
     h(
       "p",
       { class: "soft" },
-      isScript ? "If a step fails, all those before it are undone." : `Undo: ${request.undo}`,
+      `Undo: ${request.undo}`,
       h("br"),
       `Rule: ${request.rule}. Expires ${moment(request.expires)}.`,
     ),

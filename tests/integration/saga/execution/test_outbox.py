@@ -21,7 +21,7 @@ DESK = one_agent(*SLOW_BANK, "run_plan_script", of=SLOW_BANK)
 @pytest.mark.parametrize(
     ("mails", "item", "state", "books"),
     [
-        ("a b", "room", SagaState.COMMITTED, Books(booked=["room"], mails=["a", "b"])),
+        ("a b", "room", SagaState.COMMITTED, Books(booked=["room"], mails=["a"])),
         ("a", "car", SagaState.COMPENSATED, Books()),
         ("bounce b", "room", SagaState.COMPENSATED, Books()),
         ("a bounce", "room", SagaState.NEEDS_ATTENTION, Books(booked=["room"], mails=["a"])),
@@ -36,16 +36,15 @@ async def test_a_plan_that_mails_first(
     assert (report.state, BOOKS[report.id]) == (state, books)
 
 
-async def test_a_model_learns_of_the_queue_and_a_failed_script_leaves_nothing_in_it(
+async def test_a_model_learns_of_the_queue_and_a_script_adds_to_it(
     saga_env: SagaEnv, script: Callable[..., str]
 ) -> None:
-    failing = calls(("run_plan_script", {"script": "mail_later(what='b')\nbook_item(what='car')"}))
-    corrected = calls(("run_plan_script", {"script": "book_item(what='room')"}))
-    model = script(calls(("mail_later", {"what": "a"})), failing, corrected, BYE)
+    scripted = calls(("run_plan_script", {"script": "mail_later(what='b')\nbook_item(what='room')"}))
+    model = script(calls(("mail_later", {"what": "a"})), scripted, BYE)
     turn = await saga_env.chat(model=model, graph=DESK).say("Go.")
 
     assert '"queued"' in turn.messages[1].text
-    assert BOOKS[turn.saga.id] == Books(booked=["room"], mails=["a"])
+    assert BOOKS[turn.saga.id] == Books(booked=["room"], mails=["a", "b"])
 
 
 async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, script: Callable[..., str]) -> None:

@@ -176,12 +176,10 @@ async def test_an_undo_is_sent_once_may_finish_late_and_may_fail_afterwards(saga
     assert (order.books.refunds, order.books.booked) == (["receipt 7"], [])
 
 
-async def test_going_back_waits_for_a_pending_undo(saga_env: SagaEnv, script: Callable[..., str]) -> None:
-    failing = calls(("run_plan_script", {"script": "blind_transfer(refund_within='PT1H')\nbook_item(what='car')"}))
-    corrected = calls(("run_plan_script", {"script": "book_item(what='room')"}))
+async def test_a_script_continues_after_its_pending_call(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+    text = "book_item(what='seat')\nblind_transfer()\nbook_item(what='room')"
     desk = one_agent("blind_transfer", "book_item", "run_plan_script", of=SERVED)
-    turn = await saga_env.start_turn("Go.", model=script(failing, corrected, BYE), graph=desk)
+    turn = await saga_env.start_turn("Go.", model=script(calls(("run_plan_script", {"script": text})), BYE), graph=desk)
     await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
-    await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, status="done"))
 
-    assert ((await turn.result()).ending, BOOKS[turn.id].refunds) == ("committed", ["receipt 7"])
+    assert ((await turn.result()).ending, BOOKS[turn.id].booked) == ("committed", ["seat", "room"])

@@ -23,7 +23,6 @@ from countermand.saga.policy.daily_limits import (
 )
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
-from countermand.testing import ScriptStep
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.models.desks import one_agent, order_desk
@@ -34,14 +33,6 @@ from tests.support.sagas.planned_orders import active_kinds
 
 def desk_with_limits(**limits: Limit) -> ChatGraph:
     return order_desk(Policy(limits=Limits.model_validate(limits)))
-
-
-SCRIPTING = ("quote_order", "reserve_stock", "authorize_payment", "provision_cluster", "run_plan_script")
-
-
-def by_script(lines: str) -> ScriptStep:
-    """Calls for the last quote. If one fails, the saga goes back to where the script began."""
-    return calls(("run_plan_script", {"script": "quote = '{{quote_order.quote_id}}'\n" + lines}))
 
 
 def usd(amount: int) -> Limit:
@@ -169,18 +160,6 @@ async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, scr
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_a_released_reservation_is_not_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    failing = by_script("authorize_payment(quote_id=quote, card_token='tok_decline')")
-    desk = one_agent(*SCRIPTING, policy=Policy(limits=Limits(day=Limit(count=1))))
-    tenant = saga_env.task_queue
-    model = script(QUOTE, failing, by_script("authorize_payment(quote_id=quote)"), BYE)
-    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk, tenant=tenant)).result()
-
-    assert result.saga.state is SagaState.COMMITTED
-    assert "payments.authorize" in await saga_env.world.operations()
-    assert await count_reservations(saga_env, tenant) == 1
-
-
 async def test_amounts_in_other_currencies_are_not_added(saga_env: DemoEnv) -> None:
     day = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date())
     euros = Reservation(key="a:1", price=Money(amount=900, currency="eur"), limit=Limit(count=5))
@@ -252,15 +231,6 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
     assert (outcomes.count(Outcome.DONE), outcomes.count(Outcome.REFUSED)) == (2, 2)
     assert "has all load balancers of its quote (2): quote another order" in str(result.messages)
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 2
-
-
-async def test_a_payment_that_was_undone_does_not_pay(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    await saga_env.world.fault("inventory.reserve", "decline")
-    failing = by_script("authorize_payment(quote_id=quote)\nreserve_stock(quote_id=quote)")
-    model = script(QUOTE, failing, CLUSTER, BYE)
-    await (await saga_env.start_turn(TEXT, model=model, graph=one_agent(*SCRIPTING))).result()
-
-    assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]
 
 
 async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: DemoEnv, script: Callable[..., str]) -> None:

@@ -1,6 +1,5 @@
-"""A model's script: planned, approved once, run as steps; whatever goes wrong, nothing of it remains."""
+"""A model's script: its calls are steps; whatever goes wrong, nothing of it remains."""
 
-import asyncio
 import uuid
 from collections.abc import Callable
 
@@ -14,7 +13,7 @@ from countermand.agents.team.team import Team
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
-from countermand.saga.policy.approvals import NotApprovable, decide_approval
+from countermand.saga.policy.approvals import decide_approval
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, KINDS, ORDER, TEXT, calls
@@ -36,8 +35,6 @@ register_domain_route(
 capture_payment(payment_id=payment["payment_id"])
 """
 MAIL = "send_confirmation(quote_id=quote)\n"
-UNPLANNED_MAIL = f"if payment['status'] == 'authorized': {MAIL}"
-"""The simulated payment of a dry run has no such status, so the plan has no mail."""
 
 
 def desk(**approvals: str) -> ChatGraph:
@@ -52,41 +49,26 @@ def run_script(text: str) -> ScriptStep:
     return calls(("run_plan_script", {"script": text}))
 
 
-async def test_a_script_places_an_order_after_one_approval(saga_env: DemoEnv, script: Callable[..., str]) -> None:
+async def test_a_script_places_an_order_after_the_approval_of_its_payment(
+    saga_env: DemoEnv, script: Callable[..., str]
+) -> None:
     model = script(run_script(PLACE + MAIL + 'print("placed")\npayment["status"]'), BYE)
     turn = await saga_env.start_turn(TEXT, model=model, graph=desk(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
-    before = await saga_env.world.ledger()
+    before = await saga_env.world.operations()
 
     await decide_approval(saga_env.client, request.id, granted=True, by="grace", digest=request.digest)
     result = await turn.result()
 
-    assert (before, result.saga.state) == ([], SagaState.COMMITTED)
-    assert request.tool == "run_plan_script"
+    assert (before, result.saga.state) == (["inventory.reserve"], SagaState.COMMITTED)
+    assert request.tool == "authorize_payment"
     assert await active_kinds(saga_env) == KINDS
     await saga_env.replay()
-
-
-async def test_a_script_that_fails_is_undone_and_the_agent_may_correct_it(
-    saga_env: DemoEnv, script: Callable[..., str]
-) -> None:
-    # Only the real payment has this status, so that the plan succeeds.
-    late = PLACE + 'assert payment["status"] != "authorized"\n'
-    model = script(run_script(late), run_script(PLACE + MAIL), BYE)
-
-    result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
-
-    assert result.saga.state is SagaState.COMMITTED
-    assert await active_kinds(saga_env) == KINDS
-    refusal = result.messages[1].text
-    assert refusal.startswith("the script failed, and everything that it did was undone: line 12: AssertionError")
 
 
 async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     await saga_env.world.fault("dns.register", "http_503")
     turn = await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL), BYE), graph=ASKS)
-    (request,) = await wait_for_approvals(turn)
-    await decide_approval(saga_env.client, request.id, granted=True, by="grace")
 
     result = await turn.result()
 
@@ -98,7 +80,7 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("1 / 0", "line 1: ZeroDivisionError"),
+        ("1 / 0", "line 2: ZeroDivisionError"),
         ("import asyncio\nawait asyncio.sleep(1)\nreserve_stock('q')", "takes keyword arguments only"),
         ("read_mail(address='ada@example.com')", "a script can't call read_mail"),
         ("abort_transaction(reason='no')", "a script can't call abort_transaction"),
@@ -106,46 +88,20 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, 
         (f"for n in range(60): quote_order(**{ORDER})", "it makes more than 50 calls"),
     ],
 )
-async def test_a_script_that_would_fail_is_never_run(
+async def test_a_script_that_fails_is_rolled_back(
     saga_env: DemoEnv, script: Callable[..., str], text: str, why: str
 ) -> None:
     model = script(run_script(f"reserve_stock(quote_id=quote_order(**{ORDER})['quote_id'])\n{text}"), BYE)
 
     result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
 
-    refusal = result.messages[1].text
-    assert refusal.startswith("the script was not run, because it would fail: ")
-    assert why.removeprefix("line 1: ") in refusal
-    assert await saga_env.world.ledger() == []
-
-
-async def test_an_approval_of_another_script_is_refused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    turns = [
-        await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL + end)), graph=ASKS) for end in ("1", "2")
-    ]
-    (one,), (other,) = [await wait_for_approvals(turn) for turn in turns]
-
-    with pytest.raises(NotApprovable, match="the tool or the arguments differ"):
-        await decide_approval(saga_env.client, one.id, granted=True, by="grace", digest=other.digest)
-    await asyncio.gather(*(turn.cancel() for turn in turns))
-    await asyncio.gather(*(turn.result() for turn in turns))
-
+    assert result.saga.state is SagaState.COMPENSATED
+    assert result.saga.cause
+    assert why in result.saga.cause.message
     assert await saga_env.world.active_effects() == []
 
 
-async def test_an_unplanned_call_that_needs_an_approval_fails_its_script(
-    saga_env: DemoEnv, script: Callable[..., str]
-) -> None:
-    model = script(run_script(PLACE + UNPLANNED_MAIL), BYE)
-
-    result = await (await saga_env.start_turn(TEXT, model=model, graph=ASKS)).result()
-
-    assert "everything that it did was undone: line 12: RuntimeError" in result.messages[1].text
-    assert "it needs an approval of its own" in result.messages[1].text
-    assert await saga_env.world.active_effects() == []
-
-
-async def test_another_worker_runs_a_script_that_waited_for_its_approval(
+async def test_another_worker_continues_a_script_that_waited_for_its_approval(
     temporal_local: Client, world: WorldUnderTest, script: Callable[..., str]
 ) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
@@ -160,7 +116,7 @@ async def test_another_worker_runs_a_script_that_waited_for_its_approval(
         result = await turn.result()
 
     assert result.saga.state is SagaState.COMMITTED
-    assert before == []
+    assert await world.operations() == [*before, "mail.send"]
     assert sorted(effect.kind for effect in await world.active_effects()) == KINDS
 
 
@@ -182,18 +138,17 @@ async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEn
 async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     placed = await (await saga_env.start_turn(TEXT, graph=desk())).result()
     foreign = (await saga_env.world.state()).payments.payments[0].id
-    # Handled, so that the script is planned and run although the call is refused.
     text = f"try:\n    capture_payment(payment_id='{foreign}')\nexcept RuntimeError as error:\n    print(error)"
 
     result = await (await saga_env.start_turn(TEXT, model=script(run_script(text), BYE), graph=desk())).result()
 
     assert placed.saga.state is SagaState.COMMITTED
-    assert [one.rule for one in result.verdicts if one.tool == "capture_payment"] == ["ownership", "ownership"]
+    assert [one.rule for one in result.verdicts if one.tool == "capture_payment"] == ["ownership"]
 
 
 async def test_what_a_failed_script_has_read_is_known_as_read(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     text = "answer = look_up_domain(hostname='ada.example.dev', kind='TXT')\nraise ValueError(str(answer))"
-    model = script(run_script(text), calls(("reserve_stock", {"quote_id": "q"})), BYE)
+    model = script(run_script(text), BYE)
 
     result = await (await saga_env.start_turn(TEXT, model=model, graph=desk())).result()
 

@@ -50,7 +50,7 @@ def _on_the_path(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(installed)
 
 
-BUILTIN = {"revoke_transaction", "reserve_limit", "run_plan_script", "run_script", "extend_model_budget"}
+BUILTIN = {"revoke_transaction", "reserve_limit", "run_script", "extend_model_budget"}
 
 
 def test_an_installed_package_registers_its_tools_and_replaces_the_demo_toolset() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from countermand.saga.model.activity_inputs import AnsweredCall, HostCall, ScriptProgress
 from countermand.tools.scripts.interpreter import MAX_PRINTED, run_to_next_call
+from countermand.tools.scripts.progress import AnsweredCall, HostCall, ScriptProgress
 
 
 def test_a_script_pauses_at_each_call_and_continues_with_the_answers() -> None:
