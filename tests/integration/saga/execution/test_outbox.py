@@ -21,7 +21,7 @@ DESK = one_agent(*SLOW_BANK, "run_plan_script", of=SLOW_BANK)
 @pytest.mark.parametrize(
     ("mails", "item", "state", "books"),
     [
-        ("a b", "room", SagaState.COMMITTED, Books(booked=["room"], mails=["a"])),
+        ("a b", "room", SagaState.COMMITTED, Books(booked=["room"], mails=["a", "b"])),
         ("a", "car", SagaState.COMPENSATED, Books()),
         ("bounce b", "room", SagaState.COMPENSATED, Books()),
         ("a bounce", "room", SagaState.NEEDS_ATTENTION, Books(booked=["room"], mails=["a"])),
