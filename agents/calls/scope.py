@@ -24,11 +24,12 @@ from pydantic_core import to_jsonable_python
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
 from countermand.agents.calls.composite import track_composite_call
 from countermand.agents.calls.entries import CallSite
+from countermand.agents.calls.options import TransactionOptions, nest
 from countermand.agents.calls.step import StepCall
 from countermand.agents.calls.task import CompositeCall, Task
 from countermand.agents.calls.tool_code import running_tool
-from countermand.agents.calls.transaction import Transaction, TransactionOptions
-from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
@@ -98,10 +99,19 @@ class CallScope:
         """Whether a refusal rolls nothing back, by the ``rollback`` of this scope or of one around it."""
         return any(not scope.options.is_strict for scope in (self, *self.outer))
 
-    def nested(self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None) -> "CallScope":
+    def nested(
+        self, options: TransactionOptions, tasks: Mapping[str, Task] | None = None, *, in_graph: bool = False
+    ) -> "CallScope":
         """A scope within this one. Raises ``CountermandError`` if its options don't fit the saga."""
-        self.transaction.join(options)
-        inner = CallScope(self.transaction, options)
+        transaction = self.transaction
+        try:
+            if transaction.served:
+                options.check_servable()
+            transaction.options = nest(options, self._all_options(), in_graph=in_graph, fixed=transaction.fixed_options)
+        except CountermandError as conflict:
+            transaction.stop(conflict)
+
+        inner = CallScope(transaction, options)
         inner.block = self.block
         inner.tasks = self.tasks if tasks is None else tasks
         inner.outer = (self, *self.outer)

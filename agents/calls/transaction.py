@@ -4,7 +4,6 @@ A run of a wrapped graph, or a ``transaction()`` block, has one ``Transaction``.
 object. Many runs only read, so nothing is sent to Temporal before it is needed::
 
     Transaction(...)     chooses the saga's id                        Temporal knows nothing yet
-    join(options)        a nested graph adds its options
     prepare(book)        fixes the principal and the policy
     book("hotel")        the first effect (``step.py``)               the saga's workflow starts
     finish(...)          commits, rolls back or pauses (``closing.py``)
@@ -17,26 +16,27 @@ import logging
 import uuid
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast, get_args
+from typing import NoReturn, Protocol, TypeVar
 
 from langgraph.config import get_stream_writer
-from langgraph.runtime import Runtime, get_runtime
+from langgraph.runtime import get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.calls.approvals import ApprovalForm, SpokenQuestion
+from countermand.agents.calls.approvals import SpokenQuestion
 from countermand.agents.calls.caller import Caller, Work
 from countermand.agents.calls.decisions import Decisions
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.agents.calls.memo import CallMemo
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.reads import Reads
 from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
-from countermand.saga.driven.messages import OpenTransaction, Pause, Rollback, Wish
+from countermand.saga.driven.messages import OpenTransaction, Pause, Wish
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -49,7 +49,6 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
-from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.requests import Request
 from countermand.tools.langchain import namesakes
@@ -57,81 +56,11 @@ from countermand.tools.langchain.saga_tool import Definition
 
 T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)
-OnUndeclared = Literal["report", "refuse"]
-OnFork = Literal["tell", "undo"]
-Check = Callable[[Any, SagaReport], bool | Awaitable[bool]]
-"""The user's test of a run's final state and report. The saga commits only if that test passes."""
-
-PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
 
 _UNDO_POLL = 0.2
 """Seconds between two queries of a rollback whose undos a stream shows."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class TransactionOptions:
-    """The arguments of ``Countermand.wrap`` and ``Countermand.transaction``, whose docstrings describe them."""
-
-    principal: PrincipalSource | None = None
-    policy: Policy | None = None
-    rollback: Rollback = "on_refusal"
-    approvals: ApprovalForm = "structured"
-    progress: bool = False
-    keep_open: timedelta | None = None
-    reads: Collection[str] = ()
-    undeclared: OnUndeclared = "report"
-    on_fork: OnFork = "tell"
-    check: Check | None = None
-    budgets: ModelBudgets | None = None
-    may_end_early: Collection[str] = ()
-    dry_run: bool = False
-
-    def __post_init__(self) -> None:
-        """Reject invalid options now; otherwise they would be noticed only after an effect."""
-        self._check_keep_open()
-        self._check_choices()
-        if self.rollback == "on_request" and self.keep_open:
-            raise ValueError("keep_open rolls back if no message comes, which rollback='on_request' forbids: omit one")
-        self._check_types()
-
-    def _check_keep_open(self) -> None:
-        if self.keep_open is None:
-            return
-        is_positive_time = type(self.keep_open) is timedelta and self.keep_open > timedelta()
-        if not is_positive_time:
-            raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
-
-    def _check_choices(self) -> None:
-        """Raise ``ValueError`` if an option whose type is a ``Literal`` has none of that type's values."""
-        literals = {"rollback": Rollback, "approvals": ApprovalForm, "undeclared": OnUndeclared, "on_fork": OnFork}
-        for option, literal in literals.items():
-            given = getattr(self, option)
-            allowed = get_args(literal)
-            if given not in allowed:
-                choices = " or ".join(repr(choice) for choice in allowed)
-                raise ValueError(f"{option} is {given!r}: pass {choices}")
-
-    def _check_types(self) -> None:
-        """Raise ``TypeError`` for the mistakes that an application without a type checker may make."""
-        if not (self.check is None or callable(self.check)):
-            raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
-        if not isinstance(cast("object", self.budgets), ModelBudgets | None):
-            raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
-        for option, names in (("reads", self.reads), ("may_end_early", self.may_end_early)):
-            # A single text is a collection too, and each of its letters would count as a name.
-            if isinstance(names, str) or not all(type(name) is str for name in names):
-                raise TypeError(f"{option} is {names!r}: pass a list of names, such as ['search', 'get_*']")
-        if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
-            raise TypeError(
-                f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
-            )
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether the effects of a run only make sense together, so that any gap in its work rolls it back."""
-        return self.rollback == "on_refusal"
 
 
 @dataclass(frozen=True)
@@ -352,45 +281,13 @@ class Transaction:
         if is_first_request and not self.is_finished:
             await self.remote.hold()
 
-    def join(self, inner: TransactionOptions) -> None:
-        """Take on those options of a nested block or graph that apply to the whole saga. Raises ``CountermandError``.
-
-        The inner code may supply what the outer code has left open, as when a plain ``transaction()`` runs a graph that
-        was wrapped with a policy. Its ``rollback``, ``reads`` and ``undeclared`` stay with its own ``CallScope``.
-        """
-        if conflict := self._conflict_with(inner):
-            self.stop(CountermandError(conflict))
-
-        outer = self.options
-        self.options = replace(
-            outer,
-            principal=outer.principal or inner.principal,
-            policy=outer.policy or inner.policy,
-            budgets=outer.budgets or inner.budgets,
-            # "structured" is the default, so it does not show that the inner code has made a choice.
-            approvals="text" if inner.approvals == "text" else outer.approvals,
-            progress=outer.progress or inner.progress,
-        )
-
-    def _conflict_with(self, inner: TransactionOptions) -> str:
-        """Why a nested block or graph with these options can't be part of this saga; empty if it can."""
-        outer = self.options
-        if inner.dry_run and not outer.dry_run:
-            return "a dry run is a whole saga: pass dry_run to the outermost run or block"
-
+    @property
+    def fixed_options(self) -> Collection[str]:
+        """The options that a nested graph or block can no longer supply."""
         # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
-        # first model call that asks for a budget.
-        may_have_started = self._tools or self.key or outer.budgets
-        is_policy_fixed = outer.policy or may_have_started
-        if inner.policy not in (None, outer.policy) and is_policy_fixed:
-            return "a saga has one policy: pass it to the outermost wrap() or transaction()"
-        if outer.budgets and inner.budgets not in (None, outer.budgets):
-            return "a saga has one set of budgets: pass it to the outermost wrap()"
-        # A principal that is a function has a value only within a task. ``CallScope`` compares that at each step.
-        are_both_values = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
-        if are_both_values and outer.principal != inner.principal:
-            return f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
-        return ""
+        # first model call that asks for a budget. Its principal is compared at each step.
+        may_have_started = self._tools or self.key or self.options.budgets
+        return ("policy",) if may_have_started else ()
 
     def check_open(self) -> None:
         """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""

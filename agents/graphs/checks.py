@@ -9,7 +9,8 @@ from collections.abc import Awaitable
 
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.closing import why_unfinished
-from countermand.agents.calls.transaction import Check, Transaction
+from countermand.agents.calls.options import Check
+from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.branches import spent_by_others, spent_on
 from countermand.agents.graphs.threads import Thread
 from countermand.saga.model.errors import PolicyRefused

@@ -29,10 +29,11 @@ from langgraph.errors import GraphDrained
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.closing import finish
 from countermand.agents.calls.langgraph_internals import CHECKPOINTER, awaited_nodes, configured, is_pause
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.positions import Level
 from countermand.agents.calls.remote import RunInProgress
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Finished, Served, TransactionOptions, logger
+from countermand.agents.calls.transaction import Finished, Served, logger
 from countermand.agents.graphs.checkpointer import GuardedCheckpointer
 from countermand.agents.graphs.checks import check_result, check_session_limit, needs_check
 from countermand.agents.graphs.deliveries import Delivery, Result, Start

@@ -39,11 +39,11 @@ from countermand.agents.calls.langgraph_internals import (
     path_of,
     subgraph_number,
 )
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.positions import CALLED, DETACHED, HANDLER, Child, Level, Position, is_handled
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.siblings import Place, Sibling, Siblings, Status
 from countermand.agents.calls.task import Task, agent_in
-from countermand.agents.calls.transaction import TransactionOptions
 from countermand.agents.calls.unfinished import Agent
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware
 from countermand.agents.graphs.endings import Endings, GraphRun, Speaker

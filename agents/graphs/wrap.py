@@ -15,7 +15,7 @@ from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from types import CoroutineType, FunctionType, NoneType
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.cache.base import BaseCache, FullKey, Namespace
@@ -36,8 +36,9 @@ from countermand.agents.calls.langgraph_internals import (
     with_inherited,
 )
 from countermand.agents.calls.notices import closing_messages
+from countermand.agents.calls.options import TransactionOptions, nest
 from countermand.agents.calls.scope import CallScope, task_ids
-from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
+from countermand.agents.calls.transaction import Finished, Transaction
 from countermand.agents.graphs.chunks import Chunks
 from countermand.agents.graphs.deliveries import KeptResults, Result, Start
 from countermand.agents.graphs.run import Run
@@ -49,7 +50,6 @@ from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
 
 GraphT = TypeVar("GraphT", bound=Graph)
-OnRollback = Literal["raise", "return"]
 
 _REPEAT = "countermand_repeat"
 """The name of the node from which a stream has the result of a repeated request."""
@@ -69,13 +69,14 @@ class Wrapping:
         begin: Begins a transaction of that application.
         entrance: Returns where new async runs wait while their process is overloaded. None for served runs, whose sagas
             exist already.
+        always_raises: Whether a rollback raises despite ``on_rollback``, for a caller that would not see a notice.
     """
 
     application: object
     begin: Callable[[TransactionOptions], Transaction]
     options: TransactionOptions
-    on_rollback: OnRollback
     entrance: Callable[[], Entrance] | None = None
+    always_raises: bool = False
 
 
 class RunResult(dict[str, Any]):
@@ -95,11 +96,11 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
         return graph
     if wrapping_of(graph):
         raise ValueError(f"the graph {graph.name!r} is already wrapped: wrap the original")
-    if wrapping.on_rollback not in {"raise", "return"}:
-        raise ValueError(f"on_rollback is {wrapping.on_rollback!r}: pass 'raise' or 'return'")
-    if wrapping.on_rollback == "return" and "messages" not in graph.output_channels:
+    if wrapping.options.on_rollback == "return" and "messages" not in graph.output_channels:
         raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
     check_supported()
+    for inner in nested_options(graph):
+        nest(inner, [wrapping.options], in_graph=True)
     # On the class, the wrapping survives LangGraph's copies of the graph.
     subclass = type(
         type(graph).__name__,
@@ -114,6 +115,18 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
 def wrapping_of(graph: object) -> Wrapping | None:
     """Return the arguments with which a graph was wrapped, or None if it is not wrapped."""
     return graph._wrapping if isinstance(graph, _Wrapped) else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def nested_options(graph: Graph) -> Iterator[TransactionOptions]:
+    """Yield the options of the wrapped graphs that are nodes of a graph, at any depth.
+
+    A graph that a node's function or a tool invokes is only seen when it starts.
+    """
+    for node in graph.nodes.values():
+        if wrapping := wrapping_of(node.bound):
+            yield wrapping.options
+        if isinstance(node.bound, Pregel):
+            yield from nested_options(node.bound)
 
 
 class _Wrapped:
@@ -146,7 +159,7 @@ class _Wrapped:
         # Before v3, the reader takes the result from the event ``on_chain_end``, which precedes a rollback. Only an
         # error can correct that result. The events of v3 are made of the chunks of ``astream``, which have the notice.
         if options.get("version") != "v3":
-            options["_wrapping"] = replace(self._wrapping, on_rollback="raise")
+            options["_wrapping"] = replace(self._wrapping, always_raises=True)
         return cast("Any", super()).astream_events(*given, **options)
 
 
@@ -281,7 +294,7 @@ class _Stream:
         is_within_graph = bool(task_ids(self._config))
         if is_within_graph:
             if outer is not None:
-                self._join_outer_graph(outer, options)
+                self._config = self._with_scope(self._config, outer.nested(options, in_graph=True))
             return None
 
         # Within a block, the run uses the block's transaction. Otherwise it begins one, and will end it.
@@ -300,13 +313,6 @@ class _Stream:
         context = self._options.get("context")
         start = Start(self._graph, self._input, self._config, context, self._output_keys, results, self._is_streamed)
         return Run(outer, options, start, owns=owns)
-
-    def _join_outer_graph(self, outer: CallScope, options: TransactionOptions) -> None:
-        """Let this graph's calls be steps of the outer graph's saga. Raises for an option that would be ignored."""
-        if options.check or options.may_end_early:
-            option = "check" if options.check else "may_end_early"
-            outer.transaction.stop(ValueError(f"{option}= is for the outermost graph, whose end commits"))
-        self._config = self._with_scope(self._config, outer.nested(options))
 
     def _make_thread_read_only(self) -> None:
         """Keep a dry run's made-up results out of its thread."""
@@ -401,7 +407,8 @@ class _Stream:
 
         # A state that is returned without the notice would look like a success.
         lacks_notice = state is not None and not added
-        if own_error or self._wrapping.on_rollback == "raise" or lacks_notice:
+        wants_error = self._wrapping.always_raises or self._wrapping.options.on_rollback == "raise"
+        if own_error or wants_error or lacks_notice:
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
             # If ``error`` is one of ours, this one replaces it, and takes over its cause.

@@ -32,7 +32,8 @@ from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
     from countermand.agents.calls.langgraph_internals import Graph
-    from countermand.agents.calls.transaction import Begin, TransactionOptions
+    from countermand.agents.calls.options import TransactionOptions
+    from countermand.agents.calls.transaction import Begin
     from countermand.agents.serving.runner import GraphRunner
 
 T = TypeVar("T")

@@ -37,8 +37,9 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, pending_interrupts
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, TransactionOptions, logger
+from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, logger
 from countermand.agents.context.attachments import AttachmentReader, user_message
 from countermand.agents.context.messages import from_json, provider_messages
 from countermand.agents.context.store import EXPIRED, TEXT, ConversationStore
@@ -388,7 +389,7 @@ class _Run:
 
         # The graph gets the transaction that is attached to the turn. It adds no notice of a rollback to its messages,
         # since the turn writes its own.
-        wrapping = replace(self._runner.wrapping, options=self._transaction.options, on_rollback="raise", begin=begin)
+        wrapping = replace(self._runner.wrapping, options=self._transaction.options, always_raises=True, begin=begin)
         # The overloads of ``astream`` don't know the argument ``_wrapping``.
         graph: Any = self._graph
         stream_modes = ["values", "updates"]

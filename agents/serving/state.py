@@ -15,10 +15,11 @@ from typing_extensions import is_typeddict
 
 from countermand.agents.calls.known_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.transaction import Begin, TransactionOptions
+from countermand.agents.calls.options import NESTING, Nesting, TransactionOptions
+from countermand.agents.calls.transaction import Begin
 from countermand.agents.context.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
 from countermand.agents.graphs.turn_context import TurnContext
-from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
+from countermand.agents.graphs.wrap import Wrapping, nested_options, wrap, wrapping_of
 from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_json
@@ -50,14 +51,24 @@ def servable(graph: Graph, begin: Begin) -> ChatGraph:
         return chat_graph
     # If ``graph`` is a wrapped entrypoint, the new graph around it gets the same options. A graph that
     # was never wrapped gets the default options, and belongs to no application.
-    wrapping = wrapping_of(graph) or Wrapping(None, begin, TransactionOptions(), "raise")
+    wrapping = wrapping_of(graph) or Wrapping(None, begin, TransactionOptions())
+    for name in wrapping.options.explicitly_set():
+        # The new graph has another result, and other nodes, than those that the option is about.
+        if NESTING[name] is Nesting.OUTERMOST_GRAPH:
+            raise CountermandError(f"a served entrypoint can't have {name}=: omit it, or serve a StateGraph")
     return wrap(chat_graph, wrapping)
 
 
 def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection[str]) -> ServedGraph:
-    """Return what conversations and batches need to know of a graph whose workers have the ``served`` tools."""
+    """Return what conversations and batches need to know of a graph whose workers have the ``served`` tools.
+
+    Raises:
+        CountermandError: The graph is wrapped with an option that a served graph can't have.
+    """
     wrapping = wrapping_of(graph)
     options = wrapping.options if wrapping else TransactionOptions()
+    for each in (options, *nested_options(graph)):
+        each.check_servable()
     return ServedGraph(
         name=name,
         lease=lease,

@@ -17,8 +17,9 @@ from typing import Self
 
 from countermand.agents.calls import closing
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.calls.transaction import Finished, Transaction, TransactionOptions
+from countermand.agents.calls.transaction import Finished, Transaction
 from countermand.agents.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -30,9 +31,8 @@ from countermand.tools.langchain.saga_tool import block_scope, current_scope
 class TransactionBlock:
     """A context manager, sync and async, for one use; see ``Countermand.transaction``."""
 
-    def __init__(
-        self, begin: Callable[[TransactionOptions], Transaction], options: TransactionOptions, key: str | None = None
-    ) -> None:
+    def __init__(self, begin: Callable[[TransactionOptions], Transaction], options: TransactionOptions) -> None:
+        key = options.idempotency_key
         self._key = None if key is None else check_key(key)
         if key is not None and callable(options.principal):
             # Each principal has its own keys, so claiming the key on entry needs the principal. But such a function
@@ -45,10 +45,9 @@ class TransactionBlock:
         # started it and still see that block's scope, so a finished transaction is not joined.
         outer = current_scope()
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
-            if key is not None:
-                error = ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
-                outer.transaction.stop(error)
             self._scope = outer.nested(options)
+            # Any key is that of the outer block, which has claimed it.
+            self._key = None
         else:
             self._scope = CallScope(begin(options), options)
         self._transaction = self._scope.transaction

@@ -22,18 +22,19 @@ from countermand.agents.calls.approvals import ApprovalForm
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.agents.calls.engine import ToolActivities
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.recorder import Recorder
-from countermand.agents.calls.repeats import latest_report, report_of_run
-from countermand.agents.calls.transaction import (
+from countermand.agents.calls.options import (
     Check,
     OnFork,
+    OnRollback,
     OnUndeclared,
     PrincipalSource,
-    Transaction,
     TransactionOptions,
 )
+from countermand.agents.calls.recorder import Recorder
+from countermand.agents.calls.repeats import latest_report, report_of_run
+from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.threads import Thread
-from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap
+from countermand.agents.graphs.wrap import GraphT, RunResult, Wrapping, wrap
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
@@ -167,7 +168,7 @@ class Countermand:
 
         A run commits if it is seen to finish, and otherwise raises ``SagaRolledBack``. A run that raises is rolled
         back, and keeps its own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a
-        run is part of that saga.
+        run is part of that saga, and raises when it starts if one of its options can't apply there.
 
         A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
         With ``dry_run`` there, no declared effect runs, the thread is only read, and the report has the ``plan``.
@@ -205,7 +206,8 @@ class Countermand:
         Raises:
             TypeError: It is not a compiled graph.
             ValueError: It is wrapped already, or an option is invalid.
-            CountermandError: The installed LangGraph is not supported.
+            CountermandError: A node is a wrapped graph with an option that can't apply within this one, or the
+                installed LangGraph is not supported.
 
         Example::
 
@@ -218,6 +220,7 @@ class Countermand:
             principal=principal,
             policy=policy,
             rollback=rollback,
+            on_rollback=on_rollback,
             approvals=approvals,
             progress=progress,
             keep_open=keep_open,
@@ -229,7 +232,7 @@ class Countermand:
             budgets=None if budgets == ModelBudgets() else budgets,
             may_end_early=may_end_early,
         )
-        return wrap(graph, Wrapping(self, self._begin, options, on_rollback, lambda: self._running_engine().entrance))
+        return wrap(graph, Wrapping(self, self._begin, options, lambda: self._running_engine().entrance))
 
     @overload
     def report(self, saga_id: str, /) -> SagaReport: ...
@@ -324,9 +327,14 @@ class Countermand:
             assert saga.report.state == "committed"
         """
         options = TransactionOptions(
-            principal=principal, policy=policy, rollback=rollback, keep_open=keep_open, dry_run=dry_run
+            principal=principal,
+            policy=policy,
+            rollback=rollback,
+            keep_open=keep_open,
+            idempotency_key=idempotency_key,
+            dry_run=dry_run,
         )
-        return TransactionBlock(self._begin, options, idempotency_key)
+        return TransactionBlock(self._begin, options)
 
     def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
@@ -342,7 +350,7 @@ class Countermand:
             What to pass to ``chat`` or ``run_batch``.
 
         Raises:
-            CountermandError: The graph can't hold a conversation.
+            CountermandError: The graph can't hold a conversation, or has ``approvals``, ``progress`` or ``on_fork``.
 
         Example::
 

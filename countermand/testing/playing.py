@@ -27,8 +27,9 @@ from typing_extensions import override
 
 from countermand.agents.calls.approvals import is_approval
 from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.recorder import Recorder, RunInput
-from countermand.agents.calls.transaction import Transaction, TransactionOptions
+from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
 from countermand.agents.serving.state import as_chat_graph
 from countermand.application.client import Countermand
@@ -131,7 +132,7 @@ class Conversation:
         options = replace(original.options, principal=self.principal or original.options.principal)
         # Whatever the user's ``on_rollback`` says, a rollback must end the conversation: the later inputs assume that
         # the earlier ones have succeeded.
-        wrapping = replace(original, options=options, on_rollback="raise", begin=self._begin)
+        wrapping = replace(original, options=options, always_raises=True, begin=self._begin)
 
         # LangGraph's server supplies a store to a graph that has none.
         store = InMemoryStore() if self.graph.store is None else self.graph.store

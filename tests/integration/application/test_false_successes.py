@@ -298,10 +298,10 @@ def test_a_nested_graph_that_does_not_fit_its_saga_fails_the_run(
 def test_so_does_a_nested_block_with_a_key(sagas: Countermand, desk: Desk) -> None:
     def plan_trip(_state: object) -> None:
         desk.book("flight")
-        with suppress(ValueError), sagas.transaction(idempotency_key="hotel"):
+        with suppress(CountermandError), sagas.transaction(idempotency_key="hotel"):
             desk.book("hotel")
 
-    with pytest.raises(ValueError, match="one idempotency_key"):
+    with pytest.raises(CountermandError, match="idempotency_key='hotel' is for a whole saga"):
         sagas.wrap(chain(plan_trip)).invoke(GO)
 
     assert (desk.made, desk.booked) == (["flight"], [])

@@ -123,6 +123,11 @@ class Trip:
     def agent(self, *script: str, **options: Any) -> Any:
         return self._sagas.wrap(self._desk.agent(*script, **self.options, **options), **self._terms)
 
+    def confirming(self, *script: str) -> Any:
+        """The agent for a block that commits, within which ``keep_open`` could not apply."""
+        terms = {name: value for name, value in self._terms.items() if name != "keep_open"}
+        return self._sagas.wrap(self._desk.agent(*script, **self.options), **terms)
+
     async def say(self, *script: str) -> dict[str, Any]:
         return await self.agent(*script).ainvoke(GO, THREAD)
 
@@ -147,7 +152,7 @@ async def test_the_model_or_the_application_commits(sagas: Countermand, desk: De
     assert (await trip.say("commit_transaction:"))["open_until"] is None
     await trip.say("book:hotel")
     async with sagas.transaction():
-        await trip.agent().ainvoke(None, THREAD)
+        await trip.confirming().ainvoke(None, THREAD)
 
     with pytest.raises(SagaRolledBack):
         await trip.say("book:taxi", "book:car")
@@ -228,7 +233,7 @@ async def test_another_user_of_the_thread_can_not_commit(sagas: Countermand, des
 
     with pytest.raises(SagaRolledBack, match="another principal"):
         async with sagas.transaction(principal=None if by_model else user):
-            await trip.agent("commit_transaction:").ainvoke(GO if by_model else None, THREAD)
+            await trip.confirming("commit_transaction:").ainvoke(GO if by_model else None, THREAD)
     assert desk.booked == []
 
 

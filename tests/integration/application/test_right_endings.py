@@ -106,7 +106,7 @@ def test_a_check_within_a_block_or_a_graph_is_not_passed_over(sagas: Countermand
     inner = sagas.wrap(desk.agent("book:a"), check=never)
     with pytest.raises(SagaRolledBack, match="the check"), sagas.transaction():
         inner.invoke(GO)
-    with pytest.raises(ValueError, match="outermost"):
+    with pytest.raises(CountermandError, match="outermost"):
         sagas.wrap(chain(inner)).invoke(GO)
     assert (desk.made, desk.booked) == (["a"], [])
 

@@ -73,7 +73,7 @@ def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_ref
     # A feature that is drawn last leaves the rest of each seed as it is.
     if draw.random() < 0.15:
         program = _with_options(program, lambda part: part.kind is Kind.NODE, Option.LOOKUP)
-    if draw.random() < 0.3:
+    if draw.random() < 0.3 and not is_served:
         user = replace(user, approvals="text")
     user = replace(user, rollback=rollback, keeps_open=user.keeps_open and rollback != "on_request")
     case = Case(program, user, faults)
