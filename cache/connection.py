@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Literal, Self, TypeVar, cast
 from urllib.parse import SplitResult, unquote, urlsplit, urlunsplit
 
@@ -260,11 +261,21 @@ class SharedRate:
         self._redis = redis
         self._name = name
         self._interval = 1 / per_second
+        # The connection works only on the loop that has opened it.
+        self._loop = asyncio.get_running_loop()
         # For each lane, the time of this process's next free slot.
         self._free_at: dict[str, float] = {}
 
     async def wait(self, lane: str) -> None:
         """Wait until the rate allows the next call in this lane."""
+        delay = await self.reserve(lane)
+        await asyncio.sleep(delay.total_seconds())
+
+    async def reserve(self, lane: str) -> timedelta:
+        """Reserve the lane's next free slot, and return the time until it. It may be called on any event loop."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._reserve(lane), self._loop))
+
+    async def _reserve(self, lane: str) -> timedelta:
         # The slot in this process is reserved first, so that the limit also holds if Redis fails.
         slot = max(time.monotonic(), self._free_at.get(lane, 0))
         self._free_at[lane] = slot + self._interval
@@ -274,7 +285,7 @@ class SharedRate:
             interval_micros = max(1, round(self._interval * 1e6))
             wait_micros = cast("int", await self._redis.script(_RESERVE, key, [interval_micros]))
             slot = max(slot, time.monotonic() + wait_micros / 1e6)
-        await asyncio.sleep(slot - time.monotonic())
+        return timedelta(seconds=max(0, slot - time.monotonic()))
 
 
 # Creates Redis clients from URLs. docs/concepts/context-cache.md documents the forms.

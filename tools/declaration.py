@@ -14,13 +14,18 @@ A *kit* is one of our own sets of tools with a built-in undo: ``tools/sql/`` and
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sized
+import sys
+import traceback
+from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sized
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
 from pydantic import BaseModel
 
+from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     PartlyDone,
@@ -29,7 +34,7 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.options import Cost, Guarantees, ToolOptions
+from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
@@ -43,7 +48,7 @@ from countermand.saga.model.types import (
     Undone,
 )
 from countermand.tools.creations import with_guarded_undo
-from countermand.tools.errors import ErrorRules
+from countermand.tools.errors import ErrorRules, got_no_answer
 from countermand.tools.functions import (
     CALL_KEY,
     UNDO_KEY,
@@ -59,7 +64,9 @@ from countermand.tools.objects import Access
 from countermand.tools.options import with_options
 from countermand.tools.refusals import Refusals
 from countermand.tools.restoring import lock_of, with_restore
-from countermand.tools.results import Results, failure_in, finished, held_result, is_partial
+from countermand.tools.results import Results, as_text, failure_in, finished, held_result, is_partial
+
+_PATIENT_TIMEOUT = timedelta(minutes=5)
 
 _NAMES_OF_STEP = {"call", CALL_KEY}
 """The values by which an undo can identify its call without that call's result."""
@@ -106,10 +113,8 @@ class Declaration:
         """Whether the user's undo has the parameter ``result``."""
         return self.undo is not None and "result" in inspect.signature(self.undo).parameters
 
-    def raise_if_looks_failed(
-        self, result: object, content: object, arguments: Mapping[str, object], results: Results
-    ) -> None:
-        """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown.
+    def check_result(self, result: object, content: object, arguments: Mapping[str, object], results: Results) -> None:
+        """Raise the ``ToolError`` that a returned value means, unless it is a success.
 
         Args:
             result: What the tool has returned.
@@ -117,6 +122,31 @@ class Declaration:
             arguments: The call's arguments.
             results: Records the result of a call that is partly done.
         """
+        if self.refusals.include_result(finished(result)):
+            raise ToolRefused(as_text(content))
+        self._raise_if_looks_failed(result, content, arguments, results)
+
+    @contextmanager
+    def classifying_errors(self, results: Results) -> Generator[None]:
+        """Convert an exception of the tool's code, which no caller will see, to the ``ToolError`` that it means."""
+        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
+        already_handled = sys.exception()
+        try:
+            yield
+        except Exception as error:
+            meaning = self.tool_error(error, results, already_handled)
+            if meaning is error:
+                raise
+            if isinstance(meaning, ToolUnavailable) and not got_no_answer(error, already_handled):
+                # This may be a bug. The texts of its causes are left out, because a wrapper may hide a secret.
+                frames = "".join(traceback.format_tb(error.__traceback__))
+                log_for_saga(f"a tool has raised {type(error).__name__}:\n{frames.rstrip()}")
+            raise meaning from error
+
+    def _raise_if_looks_failed(
+        self, result: object, content: object, arguments: Mapping[str, object], results: Results
+    ) -> None:
+        """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown."""
         if self.effect is Effect.READ:
             # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
             return
@@ -152,6 +182,8 @@ class Declaration:
         self, error: BaseException, results: Results, already_handled: BaseException | None = None, saga_id: str = ""
     ) -> ToolError:
         """Convert an exception of the tool's code to the ``ToolError`` that its step records."""
+        if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
+            return error
         meaning = self.error_rules(already_handled, saga_id).judge(error)
         if isinstance(meaning, PartlyDone) and meaning.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
@@ -184,6 +216,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         tool = with_restore(tool, declared.access)
         options = ToolOptions(locks=lock_of(bare, declared.access)) | options
     tool = with_options(tool, cost, declared.guarantees or Guarantees(), options)
+    tool = replace(tool, execution=_with_default_timeouts(tool))
 
     # ``with_options`` assumes that the undo of every idempotent tool finds its effect by key. That is wrong for an undo
     # that takes no key or needs the result, and for the built-in undo of a ``restorable`` tool.
@@ -194,6 +227,19 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         # This is a ``compensable`` tool with ``read=``.
         tool = with_guarded_undo(tool, declared.access, results)
     return tool
+
+
+def _with_default_timeouts(tool: AnyTool) -> Execution:
+    """Give an effect long timeouts where giving up early would do harm, unless the user has chosen one."""
+    execution = tool.execution
+    if tool.effect is Effect.READ or execution.timeout is not None:
+        return execution
+    can_resolve_unknown_outcome = tool.repeatable or tool.probe is not None or tool.reads_first
+    if not can_resolve_unknown_outcome:
+        # The undo's timeout follows this one.
+        return replace(execution, timeout=_PATIENT_TIMEOUT)
+    # An undo that times out continues in its thread, and would overlap with the next attempt.
+    return replace(execution, undo_timeout=execution.undo_timeout or _PATIENT_TIMEOUT)
 
 
 def _argument_names(tool: AnyTool) -> set[str]:
@@ -329,7 +375,8 @@ class _Undo:
             tool,
             undo=undo,
             undoes_by_reference=self._takes_reference and not self._needs_result,
-            undo_name=name if name.isidentifier() else f"{tool.name}.undo",
+            # Tools and undos are both activities, and the undo ``cancel`` is often a tool of the same agent too.
+            undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}",
         )
 
     async def _run(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:

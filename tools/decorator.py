@@ -1,32 +1,27 @@
 """``@compensable``, ``@restorable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool.
 
-A decorator collects its arguments in a ``Declaration``, and applies that to one of two kinds of target:
-
-- A LangChain tool or a plain function, such as ``book(city: str)``. See ``tools/langchain/declaring.py``.
-- A typed function ``(call: StepContext, args: Model) -> Model``, which runs on the worker. See ``Decorator.define``.
+A decorator collects its arguments in a ``Declaration``. ``tools/langchain/declaring.py`` applies that to a function, a
+LangChain tool or an MCP tool, and returns the same kind of object for each.
 """
 
-import inspect
-import sys
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
-from pydantic import BaseModel
-from temporalio.exceptions import ApplicationError
 from typing_extensions import Unpack
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
-from countermand.saga.model.pending import Pending, StillPending
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.declaration import Declaration, complete
-from countermand.tools.functions import Function, call_tool_function, hints_of
+from countermand.tools.functions import Function
 from countermand.tools.objects import Access
 from countermand.tools.refusals import Refusals, ResultCheck
-from countermand.tools.results import Results, finished, result_type
+from countermand.tools.results import Results
+from countermand.tools.typed_functions import bare_spec_of
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
@@ -108,81 +103,18 @@ class Decorator:
         """Declare the tool. Raises ``ToolDeclarationError``."""
         from countermand.tools.langchain import declaring  # noqa: PLC0415 - loading LangChain takes a second
 
-        if inspect.isroutine(target) and _is_typed(target):
-            return declaring.declare_typed(self.define(target), self._declared)
         return declaring.declare(target, self._declared)
 
     def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
-        """Make a ``Tool`` of a function with pydantic arguments, without LangChain. Raises ``ToolDeclarationError``."""
-        name = function.__name__
-        hints = hints_of(function)
-        parameters = list(inspect.signature(function).parameters)
-        args = cast("type[ArgsT]", hints[parameters[1]])
-        result = result_type(hints.get("return"))
-        if not (isinstance(result, type) and issubclass(result, BaseModel)):
-            raise ToolDeclarationError(
-                f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}"
-            )
-        if self._declared.record is not None:
-            raise ToolDeclarationError(f"tool {name!r}: its result's model says what is recorded: remove record=")
-
-        results = Results(result)
-        bare = Tool(
-            name=name,
-            description=inspect.getdoc(function) or name,
-            effect=self._declared.effect,
-            args=args,
-            result=result,
-            forward=_forward(function, self._declared, results),
-        )
-        return complete(bare, self._declared, results)
-
-
-def _is_typed(function: Function) -> bool:
-    """Whether a function has the parameters ``(call: StepContext, args: Model)``, under any names."""
-    hints = hints_of(function)
-    match [hints.get(name) for name in inspect.signature(function).parameters]:
-        case [context, type() as args]:
-            return context is StepContext and issubclass(args, BaseModel)
-        case _:
-            return False
-
-
-def _forward(
-    function: Function, declared: Declaration, results: Results
-) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """Wrap a typed function, so that its errors and results mean for the step what its declaration says."""
-
-    async def forward(call: StepContext, args: BaseModel) -> BaseModel:
-        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
-        already_handled = sys.exception()
-        try:
-            returned = cast("BaseModel", finished(await call_tool_function(function, call, args)))
-        except (ToolRefused, ToolUnavailable, StillPending):
-            # These already say what they mean for the step.
-            raise
-        except Exception as error:
-            meaning = declared.tool_error(error, results, already_handled)
-            if not isinstance(meaning, ToolUnavailable):
-                raise meaning from error
-            # The outcome is unknown. The worker logs an unexpected error with its traceback, which it would not do for
-            # ``meaning``. So the error itself is raised, or a wrapper if there is a delay or advice to add.
-            if meaning.retry_after is not None or declared.error_rules(already_handled).advice(error):
-                raise ApplicationError(str(meaning), next_retry_delay=meaning.retry_after) from error
-            raise
-
-        if declared.refusals.include_result(returned):
-            raise ToolRefused(str(returned))
-        declared.raise_if_looks_failed(returned, returned, dict(args), results)
-        return returned
-
-    return forward
+        """For the built-in tools: make only the specification, without loading LangChain."""
+        bare = bare_spec_of(function, self._declared)
+        return complete(bare, self._declared, Results(bare.result))
 
 
 def compensable(
     *,
     undo: "Function | BaseTool",
-    probe: Function | None = None,
+    probe: "Function | BaseTool | None" = None,
     read: "Function | BaseTool | None" = None,
     fields: Collection[str] | None = None,
     record: Callable[[Any], object] | None = None,
@@ -199,7 +131,7 @@ def compensable(
         undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
             name what it needs: ``result`` or an annotated field of it, any argument or all as ``args``,
             ``call_key`` (the idempotency key that the call had), ``undo_key`` (the undo's own idempotency key),
-            ``principal``, or ``call``, the ``StepContext``.
+            ``principal``, or ``call``, the ``StepContext``. It may be a declared tool, whose refusal fails the undo.
         probe: Looks up a call that gave no answer, with parameters like the undo's. It returns the call's result, None
             if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's. An
             undo counts only once the probe no longer finds the effect.
@@ -225,7 +157,9 @@ def compensable(
         raise ToolDeclarationError("fields= names the fields of what read= returns: pass read= too")
     access = None if read is None else Access(read=_as_reader(read), fields=fields)
     declared = _declaration(Effect.COMPENSABLE, options)
-    return Decorator(replace(declared, undo=_as_function(undo), probe=probe, record=record, access=access))
+    return Decorator(
+        replace(declared, undo=_as_function(undo), probe=probe and _as_reader(probe), record=record, access=access)
+    )
 
 
 def restorable(
@@ -324,7 +258,7 @@ def irreversible(target: "BaseTool | Function", /) -> "SagaTool": ...
 @overload
 def irreversible(
     *,
-    probe: Function | None = None,
+    probe: "Function | BaseTool | None" = None,
     record: Callable[[Any], object] | None = None,
     **options: Unpack[EffectOptions],
 ) -> Decorator: ...
@@ -332,7 +266,7 @@ def irreversible(
     target: "BaseTool | Function | None" = None,
     /,
     *,
-    probe: Function | None = None,
+    probe: "Function | BaseTool | None" = None,
     record: Callable[[Any], object] | None = None,
     **options: Unpack[EffectOptions],
 ) -> object:
@@ -359,7 +293,7 @@ def irreversible(
             return mailer.send(to)
     """
     declared = _declaration(Effect.IRREVERSIBLE, options)
-    decorator = Decorator(replace(declared, probe=probe, record=record))
+    decorator = Decorator(replace(declared, probe=probe and _as_reader(probe), record=record))
     return decorator if target is None else decorator(target)
 
 

@@ -17,10 +17,10 @@ from typing import Self, cast, get_type_hints
 
 from pydantic import BaseModel, RootModel
 
-from countermand.saga.execution.attempts import call_in_thread, in_thread
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.pipeline.attempts import call_in_thread, in_thread
 
 Function = Callable[..., object]
 

@@ -37,6 +37,7 @@ def with_options(
 ) -> Tool[ArgsT, ResultT]:
     """Return a copy of a tool with its cost, guarantees and options applied. Raises ``ToolDeclarationError``."""
     _check_fits_effect(tool, options)
+    _check_execution(tool, options.get("execution", Execution()))
     _check_cost(tool, cost)
 
     if isinstance(cost, Cost):
@@ -71,6 +72,13 @@ def _check_fits_effect(tool: AnyTool, options: ToolOptions) -> None:
         raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
     if options.get("outbox") and tool.effect is not Effect.IRREVERSIBLE:
         raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
+
+
+def _check_execution(tool: AnyTool, execution: Execution) -> None:
+    """Reject the options of an undo for a tool that has none."""
+    for option in ("undo_timeout", "undo_attempts", "independent_undo"):
+        if tool.undo is None and getattr(execution, option):
+            raise ToolDeclarationError(f"tool {tool.name!r} has no undo: remove {option}= from its Execution")
 
 
 def _check_cost(tool: AnyTool, cost: Cost | Literal["free"] | None) -> None:

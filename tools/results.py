@@ -18,6 +18,7 @@ from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
 from pydantic import BaseModel
+from pydantic_core import to_json
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
@@ -78,6 +79,11 @@ def finished(returned: object) -> object:
     if isinstance(returned, Failed):
         raise ToolRefused(returned.reason)
     return returned
+
+
+def as_text(content: object) -> str:
+    """A value as a model reads it."""
+    return content if isinstance(content, str) else to_json(content, fallback=str, bytes_mode="base64").decode()
 
 
 def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:

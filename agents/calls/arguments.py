@@ -46,10 +46,9 @@ def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Json
     """
     tool = invocation.tool.declaration
     given = invocation.chosen
-    # LangChain validates arguments against a pydantic model, but not against a JSON schema, so there we have to. Of a
-    # tool that runs ``on_worker``, LangChain has only the JSON schema too.
-    has_json_schema = issubclass(tool.args, RootModel)
-    if invocation.tool.definition.on_worker or has_json_schema:
+    # LangChain validates arguments against a pydantic model, but not against a JSON schema, so there we have to.
+    has_json_schema = isinstance(invocation.tool.args_schema, dict) or issubclass(tool.args, RootModel)
+    if has_json_schema:
         args = parse_arguments(tool.args, to_jsonable_python(given), dry_run=dry_run)
     else:
         # LangChain has filled in the defaults. They are left out, so that they don't count as given.

@@ -32,6 +32,7 @@ from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.spans import mark_failed, mark_saga_state
 from countermand.saga.policy.limits import why_incomplete
 
 KEEP_NODES = "keep a node, under its name, until the runs that wait for it have ended"
@@ -45,6 +46,23 @@ async def finish(transaction: Transaction, error: BaseException | None, caller: 
     Raises:
         CountermandError: The saga's outcome is not known.
     """
+    span = transaction.span
+    try:
+        finished = await _finish(transaction, error, caller)
+    except BaseException as problem:
+        mark_failed(span, type(problem).__name__)
+        raise
+    else:
+        if finished.report is not None:
+            mark_saga_state(span, finished.report)
+        elif failure := error or finished.failure:
+            mark_failed(span, type(failure).__name__)
+        return finished
+    finally:
+        span.end()
+
+
+async def _finish(transaction: Transaction, error: BaseException | None, caller: Caller) -> Finished:
     failure = error or transaction.state.failure
     # From here on, code that the run has left behind can start no further call.
     transaction.state = Finished(transaction.state.failure)

@@ -41,15 +41,16 @@ from countermand.agents.calls.entrance import Entrance, ProcessorLoad
 from countermand.agents.calls.known_tools import HOW_TO_SHARE, KnownTools
 from countermand.agents.calls.lock_queues import LockQueues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
-from countermand.saga.execution.attempts import CALLER_LEFT, Attempts, LateResult, await_call, threads_of_attempt
 from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.retries import ADMISSION_TIMEOUT
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor, runs_on_worker
 from countermand.saga.model.types import JsonObject, SagaOptions, StepContext
+from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, threads_of_attempt
+from countermand.saga.pipeline.pipeline import Pipeline
 from countermand.tools.langchain.call_context import (
     CallContext,
     CapturedContexts,
@@ -93,7 +94,7 @@ class Handoff:
         self.context = context
         self._caller = caller
         self._attempt = attempt
-        self.detached = definition.on_worker or definition.tool.outbox
+        self.detached = runs_on_worker(definition.tool) or definition.tool.outbox
         self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False
@@ -145,6 +146,7 @@ class ToolActivities:
         contexts: By saga and request, the contexts of those calls.
         loop: The event loop on which the application has last used a transaction.
         listed: The application's ``undo_context``: the values of a caller's context that are recorded for the undo.
+        pipeline: Surrounds every attempt in this process.
     """
 
     def __init__(self, given: Toolset) -> None:
@@ -154,7 +156,7 @@ class ToolActivities:
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None
         self.listed: Listed = ()
-        self._attempts = Attempts()
+        self.pipeline = Pipeline()
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
         """Keep what the undo of a call needs from this process."""
@@ -185,7 +187,7 @@ class ToolActivities:
         handoff = self._accept(step)
         self.enter_application()
 
-        run_step = activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name]
+        run_step = activities_of([handoff.tool], self.pipeline)[handoff.tool.name]
         call = asyncio.create_task(run_step(step))
         try:
             return await asyncio.shield(call)
@@ -216,7 +218,7 @@ class ToolActivities:
     async def recorded(self, given: Sequence[RawValue]) -> object:
         """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
         name, tool = self._resolve(given)
-        served = activities_of([tool] if tool else [], attempts=self._attempts)
+        served = activities_of([tool] if tool else [], self.pipeline)
         if name not in served:
             raise ApplicationError(
                 f"this process has no tool for {name}, or several: {HOW_TO_SHARE}",
@@ -326,6 +328,7 @@ class Engine(ABC):
         before_exit: What has to be finished before the workers stop, by the saga or task that it is for.
         transactions: The transactions that are still referred to. An engine that has any is not idle.
         prices: The application's own prices of models, which replace the list prices; set once connected.
+        limited_providers: The providers whose rate limits the pipeline gets once the engine is connected.
         limits_models: Whether model calls have a rate limit.
         model_rate: That limit; set once connected.
         checkpoints: The store of recorded runs; set once connected.
@@ -345,6 +348,7 @@ class Engine(ABC):
         self.options = SagaOptions()
         self.transactions = WeakSet[object]()
         self.prices: Prices = {}
+        self.limited_providers = frozenset[str]()
         self.limits_models = False
         self.model_rate: SharedRate | None = None
         self.checkpoints: BaseCheckpointSaver[Any] | None = None
@@ -362,6 +366,15 @@ class Engine(ABC):
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
+
+    async def prepare_rate_limit(self, tool: AnyTool) -> None:
+        """Connect if the tool's provider has a rate limit, which is kept in Redis. It may be called on any loop."""
+        if tool.execution.provider not in self.limited_providers:
+            return
+        if asyncio.get_running_loop() is self._loop:
+            await self.client()
+        else:
+            await asyncio.wrap_future(self.submit(self.client()))
 
     @asynccontextmanager
     async def admitted(self) -> AsyncGenerator[bool]:

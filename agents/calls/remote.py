@@ -43,7 +43,6 @@ from countermand.saga.driven.messages import (
     ResumeRequest,
 )
 from countermand.saga.driven.workflow import ApplicationSaga
-from countermand.saga.execution.attempts import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.restored import STOPPED, was_held
@@ -52,6 +51,7 @@ from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
+from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled_or_watching

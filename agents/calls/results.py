@@ -4,7 +4,7 @@ Plain code calls a tool as a function, and gets its value or its exception. A mo
 that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
 ``content_and_artifact`` returns a pair in both cases.
 
-A tool that is ``on_worker`` runs in its activity, so its result always comes from the record.
+A tool that ``runs_on_worker`` always has its result from the record.
 """
 
 from collections.abc import Sequence
@@ -21,6 +21,7 @@ from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.locks import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Queued
+from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import without_detail
@@ -38,8 +39,8 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
     if definition.tool.outbox:
         # A queued call has not run yet, and so has no result of the tool's own type.
         return _as_content(invocation, recorded if call_id else Queued())
-    if definition.on_worker and call_id:
-        # A model needs only the JSON of a worker's result.
+    if call_id and runs_on_worker(definition.tool) and definition.tool.result is not ExternalResult:
+        # The record is the JSON of the result's pydantic model, which is all that a language model needs.
         return recorded
 
     result = definition.results.restore(load(definition.tool.result, recorded))

@@ -2,7 +2,7 @@
 
 A declared tool looks up the scope of the run or block around it, and hands its call to that scope::
 
-    search("hotels")    a plain read    runs directly; only what it has returned is noted, for the policy
+    search("hotels")    a plain read    runs in this process (``local_read.py``); the policy learns its result
     book("Ritz")        an effect       becomes a step of the saga (``step.py``)
 
 A read costs no round trip to Temporal. It becomes a step only if the saga has to judge, order or run it.
@@ -24,6 +24,7 @@ from pydantic_core import to_jsonable_python
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
 from countermand.agents.calls.composite import track_composite_call
 from countermand.agents.calls.entries import CallSite
+from countermand.agents.calls.local_read import LocalRead, note_possible_effect
 from countermand.agents.calls.options import TransactionOptions, nest
 from countermand.agents.calls.step import StepCall
 from countermand.agents.calls.task import CompositeCall, Task
@@ -31,7 +32,9 @@ from countermand.agents.calls.tool_code import running_tool
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.calls import is_simulated
 from countermand.saga.policy.taint import untrusted_values
@@ -150,7 +153,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(invocation.run(None))
+                return call.returns(LocalRead(self.transaction, invocation).run())
             with step.entered():
                 SyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
@@ -160,7 +163,7 @@ class CallScope:
         with self._calling(invocation) as call:
             step = call.step
             if step is None:
-                return call.returns(await invocation.arun(None))
+                return call.returns(await LocalRead(self.transaction, invocation).arun())
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(self.transaction.show)
             return step.for_caller(call.returns(step.result()))
@@ -228,6 +231,7 @@ class CallScope:
         # What a declared tool does, even through other tools, is covered by its undo.
         if self._calling_tool() or self.counts_as_read(name):
             return False
+        note_possible_effect()
         self.transaction.memo.undeclared.add(name)
         return True
 
@@ -275,6 +279,8 @@ class CallScope:
         # In a dry run, a provider would know nothing of the made-up results of earlier steps.
         uses_made_up_value = transaction.options.dry_run and is_simulated(args)
         is_inner = task is not None and task.composite_call_of(invocation) is not None
+        if tool.effect is not Effect.READ:
+            note_possible_effect()
         step = None
         if uses_made_up_value or is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
@@ -356,8 +362,14 @@ class CallScope:
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
         # Only a step waits for the other calls of its message (``siblings.py``).
         is_ordered = bool(declared.execution.after) or not declared.execution.parallel
-        runs_only_as_activity = tool.definition.on_worker
-        return has_rule or needs_guard or runs_only_as_activity or takes_key_or_context or is_ordered
+        # Only a step can fail its saga, has a result to measure, and is polled while it is pending.
+        execution = declared.execution
+        needs_executor = (
+            execution.on_failure is not None or execution.max_bytes != MAX_BYTES or tool.definition.may_be_pending
+        )
+        return (
+            has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
+        )
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
         """Whether the saga has to judge a read, because untrusted text may have chosen its sensitive arguments.

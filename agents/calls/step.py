@@ -62,8 +62,9 @@ from countermand.saga.model.locks import lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.toolset import Toolset, runs_on_worker, tools_of
 from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.policy.ownership import returned_kinds
 from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.saga_tool import Invocation
@@ -418,8 +419,7 @@ class StepCall:
         definition = self._invocation.tool.definition
 
         served_by = await self._served_by()
-        # A served run is itself on a worker, so nothing ties a worker's tool to this process. On the workers' shared
-        # queue, the call also keeps to the rate limit of the tool's provider.
+        # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served and served_by)
         # Only a model guesses ids, and only a dry run has to make up a result.
         tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
@@ -436,6 +436,7 @@ class StepCall:
             tool=describe(tool, result_schema),
             queue=None if runs_on_any_worker else engine.own_queue,
             environment=tuple(engine.environment.items()),
+            traceparent=traceparent_of(transaction.span),
             seen=transaction.reads.state_for(self._tool, args),
             reason=answer.decision.message if answer and isinstance(answer.decision, Verdict) else "",
             context=self._code.context.recorded(engine.activities.listed, transaction.remote.start.principal),
@@ -463,9 +464,9 @@ class StepCall:
     async def _served_by(self) -> Toolset | None:
         """The tools of the application's workers, if the call is for one of them and needs nothing of its graph.
 
-        A tool that is ``on_worker`` has no code in the graph: its activity runs the function, with only the arguments.
+        A tool that ``runs_on_worker`` gets only its arguments.
         """
-        if not self._invocation.tool.definition.on_worker:
+        if not runs_on_worker(self._tool):
             return None
         served = tools_of(await self._transaction.engine.client())
         return served if served.get(self._tool.name) is self._tool else None

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from opentelemetry.trace import get_current_span
 from pydantic import BaseModel
 
 from countermand.agents.calls.caller import Job
@@ -28,6 +29,7 @@ from countermand.saga.model.pending import Failed
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Effect, StepContext
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.spans import as_current
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.internals import is_async
@@ -82,13 +84,14 @@ class ToolCode:
 
     def job(self, invocation: Invocation, step: StepContext) -> Job[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
+        span = get_current_span()
 
         def run() -> BaseModel:
-            with self._attempting():
+            with as_current(span), self._attempting():
                 return self._record(invocation, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with self._attempting():
+            with as_current(span), self._attempting():
                 return self._record(invocation, await invocation.arun(step))
 
         return Job(run, arun if is_async(invocation.tool.wrapped) else None)

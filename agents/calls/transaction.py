@@ -49,6 +49,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.requests import Request
 from countermand.tools.langchain import namesakes
@@ -137,6 +138,7 @@ class Transaction:
 
     Attributes:
         state: ``Running``, and ``Finished`` once the run or block has ended.
+        span: The span of the run or block in its trace.
         remote: The handle to the saga. A run that continues an earlier saga replaces it.
         memo: The calls that were made, so that a repeat of a call gets its result.
         graph_tools: The tools of the graph that is running.
@@ -168,6 +170,7 @@ class Transaction:
         self._resume_within = resume_within
 
         self.state: Running | Finished = Running()
+        self.span = tracer.start_span("run")
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.memo = CallMemo()
         self.graph_tools = GraphTools(engine.activities.known)
@@ -267,6 +270,7 @@ class Transaction:
             principal=request.principal,
             thread=self.thread_id,
             rollback=self.options.rollback,
+            traceparent=traceparent_of(self.span),
         )
         try:
             self.remote, self.first = await claim(self.engine, request, start, caller)
@@ -312,8 +316,7 @@ class Transaction:
 
         # A toolset's lifespan opens the connections that its tools use. Our workers enter it only for the toolsets
         # that the application was given.
-        needs_lifespan = definition.on_worker and has_lifespan(tool)
-        if needs_lifespan and self.engine.tools.get(tool.name) is not tool:
+        if has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
 
         # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
@@ -386,6 +389,7 @@ class Transaction:
                 carried=self.carried,
                 rollback=self.options.rollback,
                 dry_run=self.options.dry_run,
+                traceparent=traceparent_of(self.span),
             )
         self.check_principal(principal)
         self._principal = principal

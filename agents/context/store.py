@@ -18,8 +18,8 @@ from temporalio import activity
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import Context, ContextRef
-from countermand.saga.execution.activities import Phase, Watcher
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.pipeline.pipeline import Phase, ProgressListener
 from countermand.saga.storage.envelope import Undecodable
 
 STEP = "step"
@@ -103,8 +103,8 @@ def _checkpoint_id(ref: ContextRef) -> str:
 # The events of a session's feed: steps as they run and are undone, and the model's words as they arrive.
 
 
-def step_watcher(feed: Feed) -> Watcher:
-    """Return a watcher that appends each step's phases to its session's feed. It skips calls without a session."""
+def progress_listener(feed: Feed) -> ProgressListener:
+    """Return a listener that appends each step's phases to its session's feed. It skips calls without a session."""
 
     async def watch(call: StepContext, phase: Phase) -> None:
         if call.session is None:

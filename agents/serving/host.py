@@ -28,6 +28,7 @@ from countermand.cache.feed import Feed
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.pipeline.pipeline import Pipeline
 from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
@@ -62,13 +63,16 @@ class GraphHost:
         records_runs: Whether runs are recorded, for ``replay record``.
     """
 
-    def __init__(self, toolset: Toolset, conversations: ConversationStore, feed: Feed | None, prices: Prices) -> None:
+    def __init__(
+        self, toolset: Toolset, conversations: ConversationStore, feed: Feed | None, prices: Prices, pipeline: Pipeline
+    ) -> None:
         self.prices = prices
         self.model_rate: SharedRate | None = None
         self.records_runs = False
         self._toolset = toolset
         self._conversations = conversations
         self._feed = feed
+        self._pipeline = pipeline
         self._added: dict[str, HostedGraph] = {}
         self._workers: _Workers | None = None
 
@@ -142,6 +146,7 @@ class GraphHost:
         if workers.engine is None:
             workers.engine = _WorkerEngine(workers.client, self._toolset, workers.context)
         engine = workers.engine
+        engine.activities.pipeline = self._pipeline
         engine.prices = self.prices
         engine.model_rate = self.model_rate
         engine.limits_models = self.model_rate is not None

@@ -38,7 +38,9 @@ from countermand.saga.history.requests import SEARCH_ATTRIBUTES, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset
-from countermand.settings import Queues, Settings
+from countermand.saga.model.types import SagaOptions
+from countermand.settings import Queues, Settings, rates_in
+from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
 
 if TYPE_CHECKING:
@@ -111,9 +113,13 @@ class ApplicationEngine(Engine):
                 "gevent's monkey patching is not supported, as Temporal needs real threads: use threads, processes or "
                 "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
             )
+        # A run begins its span before it connects.
+        tracing_plugins()
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
+        self.options = SagaOptions(max_attempts=settings.max_activity_retries)
+        self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.limits_models = settings.model_rate is not None
         self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
 
@@ -132,6 +138,7 @@ class ApplicationEngine(Engine):
             task_queue,
             # One dynamic activity, which runs the undos and probes of any tool that a history names.
             activities=[activities.recorded],
+            pipeline=activities.pipeline,
             interceptors=interceptors,
             build_id=build_id,
         )

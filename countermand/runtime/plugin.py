@@ -13,7 +13,7 @@ from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunn
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.store import ConversationStore, step_watcher
+from countermand.agents.context.store import ConversationStore, progress_listener
 from countermand.agents.conversation.turns import ContextActivities, SessionTurn, summary_of_turn
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
@@ -40,6 +40,7 @@ from countermand.saga.locks.service import LockService, LocksWorkflow
 from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
+from countermand.saga.pipeline.pipeline import Pipeline
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.records.store import AuditWriter, Records
@@ -63,6 +64,7 @@ _PASSED_THROUGH = (
     "langchain_core",
     "langgraph",
     "langsmith",
+    "opentelemetry",
     "rfc8785",
     "sqlalchemy",
     "cryptography",
@@ -91,6 +93,7 @@ class CountermandPlugin(SimplePlugin):
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
             only this process can continue them.
+        pipeline: For ``Countermand``, whose other activities share it and its rate limits.
 
     Attributes:
         conversations: The checkpointer with its cache.
@@ -117,13 +120,16 @@ class CountermandPlugin(SimplePlugin):
         prices: Prices | None = None,
         cipher: Cipher | None = None,
         checkpointer: BaseCheckpointSaver[Any] | None = None,
+        pipeline: Pipeline | None = None,
     ) -> None:
+        pipeline = pipeline or Pipeline()
+        pipeline.listener = progress_listener(feed) if feed else None
         served = Toolset(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
         self.is_drained = False
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
-        self.graphs = GraphHost(served, self.conversations, feed, prices or {})
+        self.graphs = GraphHost(served, self.conversations, feed, prices or {}, pipeline)
         contexts = ContextActivities(self.conversations)
         audit_writers = [AuditWriter(audit)] if audit else []
         self._audit_writers = audit_writers
@@ -157,7 +163,7 @@ class CountermandPlugin(SimplePlugin):
             ],
             activities=[
                 # Open sagas may know a renamed tool by its former name, so that name is served too.
-                *activities_of(served.with_former_names, step_watcher(feed) if feed else None).values(),
+                *activities_of(served.with_former_names, pipeline).values(),
                 self.graphs.run_graph,
                 contexts.open_turn,
                 contexts.keep_turn,

@@ -5,6 +5,7 @@ import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import cast
 
 from temporalio.client import Client
@@ -27,6 +28,7 @@ from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.pipeline.pipeline import Pipeline, ReserveSlot
 from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.restore import check_not_restored
 from countermand.settings import Queues, Settings, rates_in
@@ -43,6 +45,7 @@ async def serving(
     task_queue: str,
     *,
     activities: Sequence[Activity] = (),
+    pipeline: Pipeline | None = None,
     interceptors: Sequence[Interceptor] = (),
     queues: Queues | None = "all",
     build_id: str | None = None,
@@ -73,12 +76,15 @@ async def serving(
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
+        pipeline = pipeline or Pipeline()
         model_rate = None
-        if settings.model_rate is not None:
+        if settings.model_rate is not None or settings.provider_rates:
             # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
-            # miss, but a timeout here would let a model call bypass the limit that all processes share.
+            # miss, but a timeout here would let a call bypass the limit that all processes share.
             patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
-            model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
+            pipeline.rate_limits = _provider_rate_limits(patient, settings)
+            if settings.model_rate is not None:
+                model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
 
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
@@ -95,6 +101,7 @@ async def serving(
             prices=prices,
             checkpointer=checkpoints,
             cipher=cipher,
+            pipeline=pipeline,
         )
         plugin.is_drained = True
         plugin.graphs.model_rate = model_rate
@@ -113,12 +120,18 @@ async def serving(
             client,
             task_queue=task_queue,
             queues=queues,
-            provider_rates=rates_in(settings.provider_rates),
             build_id=build_id,
             drain=timedelta(seconds=settings.drain_seconds) if drains else SHORT_DRAIN,
         )
         async with workers:
             yield client
+
+
+def _provider_rate_limits(redis: Connection, settings: Settings) -> dict[str, ReserveSlot]:
+    return {
+        provider: partial(SharedRate(redis, f"{settings.task_queue}:providers", per_second).reserve, provider)
+        for provider, per_second in rates_in(settings.provider_rates).items()
+    }
 
 
 async def _keep_deleting_idle(checkpoints: SqlSaver, retention: timedelta) -> None:

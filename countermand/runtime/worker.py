@@ -1,42 +1,30 @@
 """Runs the workers for a task queue, and for the queues that are derived from it.
 
-Temporal limits concurrency and rates for each queue. So work that must not wait for other work has its own queue:
+Temporal limits concurrency for each queue. So work that must not wait for other work has its own queue:
 
 - the task queue itself, for chats and for the sagas of applications;
 - one for swarms, so that a batch of thousands of lines does not delay a chat;
-- one for each provider that tools name, which limits the calls per second over all workers;
 - one for the runs of each served graph, which only the processes that have this graph serve.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from functools import partial
-from types import MappingProxyType
-from typing import NamedTuple
 
 from temporalio.client import Client
-from temporalio.common import Priority
 from temporalio.worker import (
     Interceptor,
-    StartActivityInput,
     Worker,
     WorkerDeploymentConfig,
-    WorkflowInboundInterceptor,
-    WorkflowInterceptorClassInput,
-    WorkflowOutboundInterceptor,
 )
-from temporalio.workflow import ActivityHandle
-from typing_extensions import override
 
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
-from countermand.saga.model.activity_inputs import preview_name, price_name, probe_name, read_name
-from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins
@@ -54,11 +42,6 @@ SWARM_TAKEOVER = timedelta(seconds=5)
 SHORT_DRAIN = timedelta(seconds=3)
 """How long running activities may take at shutdown, when a person or a test waits for the worker to stop."""
 
-# Task priorities, highest first: undos and probes, then the calls of chats, then the calls of swarms.
-UNDO = Priority(priority_key=1)
-CHAT = Priority(priority_key=3)
-SWARM = Priority(priority_key=4)
-
 
 @asynccontextmanager
 async def run_workers(
@@ -66,11 +49,10 @@ async def run_workers(
     *,
     task_queue: str,
     queues: Queues | None = "all",
-    provider_rates: Mapping[str, float] = MappingProxyType({}),
     build_id: str | None = None,
     drain: timedelta = SHORT_DRAIN,
 ) -> AsyncGenerator[None]:
-    """Run the workers for chats, for swarms, and for the providers of the loaded tools.
+    """Run the workers for chats and for swarms.
 
     With separate queues, a swarm can't starve a chat.
 
@@ -79,27 +61,17 @@ async def run_workers(
         task_queue: The queue of chats; the names of the others are derived from it.
         queues: Which queues to serve. A separate process for swarms leaves more processor time to chats. With
             None, this serves no queue, and only provides for the graphs that are added to the plugin.
-        provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
-            swarms together. The others are unlimited.
         build_id: The version of the code and its toolsets; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
     swarms = queue_of_swarms(task_queue)
-    tools = tools_of(client).with_former_names
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
 
     workers: list[Worker] = []
-    if queues:
-        # Chats and swarms share the providers' queues, so a process for either kind serves them.
-        for provider in providers_of(tools):
-            queue = queue_of_provider(task_queue, provider)
-            workers.append(worker_for(task_queue=queue, rate=provider_rates.get(provider)))
-
     turn_queues: list[str] = []
     if queues in {"all", "chats"}:
-        routes = ProviderQueues(task_queue, tools, CHAT)
-        workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES, interceptors=[routes]))
+        workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES))
         turn_queues.append(task_queue)
     if queues in {"all", "swarms"}:
         swarm_worker = worker_for(
@@ -107,7 +79,6 @@ async def run_workers(
             activities=ACTIVITIES,
             workflow_tasks=SWARM_WORKFLOW_TASKS,
             takeover_after=SWARM_TAKEOVER,
-            interceptors=[ProviderQueues(task_queue, tools, SWARM)],
         )
         workers.append(swarm_worker)
         turn_queues.append(swarms)
@@ -132,7 +103,6 @@ def build_worker(
     task_queue: str,
     activities: int | None = None,
     workflow_tasks: int | None = None,
-    rate: float | None = None,
     takeover_after: timedelta = timedelta(seconds=1),
     drain: timedelta = SHORT_DRAIN,
     deployment: WorkerDeploymentConfig | None = None,
@@ -145,7 +115,6 @@ def build_worker(
         task_queue: The queue to serve.
         activities: Maximum concurrent activities; None: Temporal's default.
         workflow_tasks: Maximum concurrent workflow tasks; None: Temporal's default.
-        rate: Maximum activities per second on this queue, over all its workers; None: unlimited.
         takeover_after: How long a workflow task waits for the worker that has its workflow in memory, before any other
             one may run it, which replays the history.
         drain: How long running activities may take on exit.
@@ -159,7 +128,6 @@ def build_worker(
         task_queue=task_queue,
         max_concurrent_activities=activities,
         max_concurrent_workflow_tasks=workflow_tasks,
-        max_task_queue_activities_per_second=rate,
         # An activity learns of its cancellation from a heartbeat's response: don't throttle heartbeats.
         max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         default_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
@@ -190,66 +158,3 @@ def graph_worker(
 def plugin_of(client: Client) -> CountermandPlugin:
     """The plugin that a client was connected with."""
     return next(plugin for plugin in client.config()["plugins"] if isinstance(plugin, CountermandPlugin))
-
-
-# A task queue for each provider, which all workers share, and which limits the calls per second.
-
-
-def queue_of_provider(task_queue: str, provider: str) -> str:
-    """The task queue for the calls to a provider, from the chats of a task queue and from its swarms."""
-    return f"{task_queue}-provider-{provider}"
-
-
-def providers_of(tools: Iterable[AnyTool]) -> list[str]:
-    """The providers that tools name, sorted."""
-    return sorted({tool.execution.provider for tool in tools if tool.execution.provider is not None})
-
-
-class _Route(NamedTuple):
-    queue: str
-    priority: Priority
-
-
-class ProviderQueues(Interceptor):
-    """Routes the activities of tools that name a provider to that provider's queue, in all workflows and recoveries.
-
-    Replays don't depend on it, because Temporal compares an activity's type and id, but not its queue.
-
-    Args:
-        task_queue: The queue of chats.
-        tools: The tools that the worker serves.
-        calls: The priority of forward calls.
-    """
-
-    def __init__(self, task_queue: str, tools: Iterable[AnyTool], calls: Priority) -> None:
-        self._routes: dict[str, _Route] = {}
-        for tool in tools:
-            if tool.execution.provider is None:
-                continue
-            queue = queue_of_provider(task_queue, tool.execution.provider)
-            for activity in (tool.name, price_name(tool), read_name(tool), preview_name(tool.name)):
-                self._routes[activity] = _Route(queue, calls)
-            for activity in (tool.undo_name, probe_name(tool)):
-                if activity:
-                    self._routes[activity] = _Route(queue, UNDO)
-
-    @override
-    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        routes = self._routes
-
-        class Outbound(WorkflowOutboundInterceptor):
-            @override
-            def start_activity(self, input: StartActivityInput) -> ActivityHandle[object]:
-                route = routes.get(input.activity)
-                # An activity that has a queue already, such as a call for the application's own process, keeps it.
-                if route is not None and input.task_queue is None:
-                    input.task_queue = route.queue
-                    input.priority = route.priority
-                return super().start_activity(input)
-
-        class Inbound(WorkflowInboundInterceptor):
-            @override
-            def init(self, outbound: WorkflowOutboundInterceptor) -> None:
-                super().init(Outbound(outbound))
-
-        return Inbound

@@ -25,5 +25,4 @@ def tracing_plugins() -> list[SimplePlugin]:
     except ExtraMissing as missing:
         logging.getLogger(__name__).warning("%s", missing)
         return []
-    export_traces()
-    return [TracingPlugin()]
+    return [TracingPlugin()] if export_traces() else []

@@ -1,7 +1,4 @@
-"""Spans for sagas, model calls, tool calls and undos, by OpenTelemetry's conventions for generative AI.
-
-https://opentelemetry.io/docs/specs/semconv/gen-ai/ - it has no attributes for undos; ``countermand.*`` is our proposal.
-"""
+"""Spans for the workflows of sagas, and for the model calls of served graphs. ``saga/pipeline`` traces the tools."""
 
 from collections.abc import Generator
 from contextlib import closing, contextmanager
@@ -15,11 +12,9 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
 from opentelemetry import context, trace
 from opentelemetry.context import Context
-from opentelemetry.trace import Span, SpanKind, Status, StatusCode
-from opentelemetry.util.types import AttributeValue
-from temporalio import activity, workflow
+from opentelemetry.trace import Span, SpanKind
+from temporalio import workflow
 from temporalio.contrib.opentelemetry import OpenTelemetryInterceptor
-from temporalio.exceptions import ApplicationError
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import (
     ActivityInboundInterceptor,
@@ -42,13 +37,11 @@ from countermand.agents.models.answers import finish_of
 from countermand.agents.models.names import reports_finish_reason
 from countermand.agents.turn.messages import TurnInput, TurnResult
 from countermand.agents.turn.workflow import RunInput
-from countermand.saga.model.activity_inputs import StepInput, UndoInput
+from countermand.saga.driven.messages import Ended, OpenTransaction
 from countermand.saga.model.ids import saga_id_of
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import StepContext
-
-_TRACER = "countermand"
+from countermand.saga.pipeline.spans import context_of, mark_failed, mark_saga_state, tracer
 
 _WITHOUT_SPAN = frozenset(
     {
@@ -89,7 +82,7 @@ class _Spans(Interceptor):
 
 
 class _Calls(ActivityInboundInterceptor):
-    """A span for each attempt at a model call, a tool call or an undo."""
+    """Traces the model calls of a served graph."""
 
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
@@ -99,19 +92,7 @@ class _Calls(ActivityInboundInterceptor):
             with closing(_ModelCalls()) as spans, bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])):
                 return await super().execute_activity(input)
 
-        described = _describe(request)
-        if described is None:
-            return await super().execute_activity(input)
-        name, attributes = described
-        # Exceptions are not recorded, since their messages may contain what the user typed.
-        with trace.get_tracer(_TRACER).start_as_current_span(
-            name, kind=SpanKind.CLIENT, attributes=attributes, record_exception=False, set_status_on_exception=False
-        ) as span:
-            try:
-                return await super().execute_activity(input)
-            except Exception as error:
-                _mark_failed(span, error)
-                raise
+        return await super().execute_activity(input)
 
 
 class _OpenCall(NamedTuple):
@@ -145,7 +126,7 @@ class _ModelCalls(BaseCallbackHandler):
         attributes = {"gen_ai.operation.name": "chat", "gen_ai.request.model": name}
         if agent := agent_in(metadata or {}):
             attributes["gen_ai.agent.name"] = agent
-        span = trace.get_tracer(_TRACER).start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
+        span = tracer.start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
         self._open[run_id] = _OpenCall(span, model)
 
     @override
@@ -164,44 +145,13 @@ class _ModelCalls(BaseCallbackHandler):
     @override
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         span = self._open.pop(run_id, _UNKNOWN_CALL).span
-        _mark_failed(span, error)
+        mark_failed(span, type(error).__name__)
         span.end()
 
     def close(self) -> None:
         """End the spans of calls that were cancelled, which LangChain does not always report."""
         for call in list(self._open.values()):
             call.span.end()
-
-
-def _mark_failed(span: Span, error: BaseException) -> None:
-    """Give a span the status ``ERROR`` and the error's type, but not its message."""
-    kind = type(error).__name__
-    if isinstance(error, ApplicationError) and error.type:
-        kind = error.type
-    span.set_attribute("error.type", kind)
-    span.set_status(Status(StatusCode.ERROR))
-
-
-def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
-    """The name and the attributes of an activity's span; None: it has none."""
-    kind = activity.info().activity_type
-    match request:
-        case StepInput():
-            return f"execute_tool {kind}", _step_attributes(request.call, kind)
-        case UndoInput():
-            return f"undo {request.tool}", {**_step_attributes(request.call, request.tool), "countermand.undo": True}
-        case _:
-            return None
-
-
-def _step_attributes(call: StepContext, tool: str) -> dict[str, AttributeValue]:
-    return {
-        "gen_ai.operation.name": "execute_tool",
-        "gen_ai.tool.name": tool,
-        "gen_ai.tool.call.id": call.step_key,
-        "countermand.saga.id": call.saga_id,
-        "countermand.step.no": call.step_no,
-    }
 
 
 class _Sagas(WorkflowInboundInterceptor):
@@ -211,8 +161,8 @@ class _Sagas(WorkflowInboundInterceptor):
         super().__init__(inner)
         # In a session: the trace in which each message was sent, by the id of the child workflow that will answer it.
         self._senders: dict[str, Context] = {}
-        # In a turn: the context of its span.
-        self._turn: Context | None = None
+        # In the saga of a graph or a block: the context of its span.
+        self._saga: Context | None = None
 
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
@@ -220,9 +170,9 @@ class _Sagas(WorkflowInboundInterceptor):
 
     @override
     async def handle_update_handler(self, input: HandleUpdateInput) -> Any:
-        if self._turn is not None:
-            # The calls of a served graph arrive as updates, from code that runs without the turn's context.
-            with _attached(self._turn):
+        if self._saga is not None:
+            # Calls arrive as updates, from code that runs without the saga's context.
+            with _attached(self._saga):
                 return await super().handle_update_handler(input)
         accepted = await super().handle_update_handler(input)
         if isinstance(accepted, TurnTicket):
@@ -245,20 +195,17 @@ class _Sagas(WorkflowInboundInterceptor):
             attributes["gen_ai.operation.name"] = "invoke_agent"
             attributes["gen_ai.conversation.id"] = start.session or ""
 
-        with trace.get_tracer(_TRACER).start_as_current_span(name, attributes=attributes) as span:
-            self._turn = context.get_current() if isinstance(start, TurnInput) else None
+        # A run's requests are sent from another thread, which does not have its trace context.
+        parent = context_of(start.traceparent) if isinstance(start, OpenTransaction) else None
+        with tracer.start_as_current_span(name, parent, attributes=attributes) as span:
+            self._saga = context.get_current() if isinstance(start, TurnInput | OpenTransaction) else None
             result = await super().execute_workflow(input)
-            report = result.saga if isinstance(result, TurnResult) else result
-            if isinstance(report, SagaReport):
-                _mark_ending(span, report)
+            match result:
+                case TurnResult(saga=report) | Ended(report=report) | (SagaReport() as report):
+                    mark_saga_state(span, report)
+                case _:
+                    pass
             return result
-
-
-def _mark_ending(span: Span, report: SagaReport) -> None:
-    """Give a span its saga's state. A saga that has not committed is an error, although its workflow has completed."""
-    span.set_attribute("countermand.saga.state", report.state)
-    if report.state is not SagaState.COMMITTED:
-        span.set_status(Status(StatusCode.ERROR, report.cause.kind if report.cause else None))
 
 
 class _Turns(WorkflowOutboundInterceptor):

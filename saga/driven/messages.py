@@ -39,7 +39,7 @@ _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 ``owns`` and ``list_effects`` hold functions. ``money`` needs a field of the result's model, which a description lacks.
 """
 
-# The fields of a ``Tool`` that are plain data. Its functions are the fields that have ``repr=False``.
+# The fields of a ``Tool`` that a workflow needs. The others, such as its functions, have ``repr=False``.
 _DATA = [field for field in fields(Tool) if field.repr and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
@@ -142,6 +142,7 @@ class OpenTransaction(Frozen):
         dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
         holder: The token of the client that starts the saga, and so holds its lease.
+        traceparent: The W3C trace context of the run that starts the saga.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -157,6 +158,7 @@ class OpenTransaction(Frozen):
     dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0
     holder: LeaseToken = ""
+    traceparent: str = Field(default="", exclude_if=not_)
 
 
 class ModelDecision(Frozen):
@@ -245,6 +247,7 @@ class CallDetails(Frozen):
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
         queue: The task queue of the calling process; None if any worker of the saga can make the call.
         environment: Digests of the calling process's environment, if other processes must match it.
+        traceparent: The W3C trace context of the calling run.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
         is_edited: Its user has approved the call with arguments of their own.
@@ -261,6 +264,7 @@ class CallDetails(Frozen):
     tool: DescribedTool
     queue: str | None = None
     environment: tuple[tuple[str, str], ...] = ()
+    traceparent: str = Field(default="", exclude_if=not_)
     seen: SessionState = SessionState()
     reason: str = ""
     is_edited: bool = Field(default=False, exclude_if=not_)

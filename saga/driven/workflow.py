@@ -553,7 +553,9 @@ class ApplicationSaga:
         details = request.details
         admitted = self._register(request, await self._prepare(request))
         step = admitted.step
-        step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
+        step.call = step.call.model_copy(
+            update={"request": request.id, "context": details.context, "traceparent": details.traceparent}
+        )
         # A call in the outbox is made at the commit, when this process may be gone. So it gets no queue.
         if details.queue is not None and not step.tool.outbox:
             step.call = step.call.model_copy(update={"queue": details.queue, "environment": details.environment})

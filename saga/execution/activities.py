@@ -14,8 +14,7 @@ A refusal must be certain, so only ``ToolRefused`` makes a call count as refused
 a timeout, the call may have had its effect.
 
 A call is *pending* if its provider has accepted it, and finishes it later. A *check* repeats an undo, because a call
-that got no answer may land after it. The *watch* for such a call ends with its last check (``step.py``). A ``Watcher``
-has nothing to do with that: it only observes attempts.
+that got no answer may land after it. The *watch* for such a call ends with its last check (``step.py``).
 """
 
 import asyncio
@@ -23,16 +22,15 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.attempts import Attempts
 from countermand.saga.execution.evidence import check_environment, judge_restore, undo_on_evidence, verified_undo
 from countermand.saga.execution.results import (
     Unrecordable,
@@ -81,7 +79,8 @@ from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import CauseKind, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool import AnyTool, Tracking
 from countermand.saga.model.types import (
@@ -99,6 +98,7 @@ from countermand.saga.model.values import (
     well_formed_texts,
 )
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.pipeline import AttemptRequest, Operation, Pipeline
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 _LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
@@ -115,86 +115,84 @@ _READ_AFTER_WITHIN = timedelta(seconds=10)
 _RECORD_WITHIN = 2
 """Seconds that an undo waits for its saga's record."""
 
-Phase = Literal["started", "done", "refused", "failed"]
-Watcher = Callable[[StepContext, Phase], Awaitable[None]]
-"""Called when an attempt at a call or its undo begins and ends; the ledger has its outcome."""
+_RATE_TOLERANCE = timedelta(milliseconds=20)
+"""A call whose rate slot is this near is made at once: a timer and another activity would take longer."""
 
 # The SDK's type for what a worker accepts as an activity.
 Activity = Callable[..., Any]
 
 
-@dataclass
-class _Ending:
-    """The phase that a watcher gets if the attempt raises no exception."""
-
-    phase: Phase = "done"
-
-
-def activities_of(
-    tools: Iterable[AnyTool], watcher: Watcher | None = None, attempts: Attempts | None = None
-) -> dict[str, Activity]:
+def activities_of(tools: Iterable[AnyTool], pipeline: Pipeline | None = None) -> dict[str, Activity]:
     """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
     Args:
         tools: The tools to serve.
-        watcher: Called when an attempt at a call or an undo begins and ends; must not raise.
-        attempts: Shared by the activities of a worker that makes them again for each call.
+        pipeline: Shared by all activities of a process. By default, they get one without rate limits.
     """
     served = {tool.name: tool for tool in tools}
-    attempts = attempts or Attempts()
+    pipeline = pipeline or Pipeline()
     made: dict[str, Activity] = {}
     for tool in served.values():
-        made[tool.name] = _forward(tool, watcher, attempts)
+        made[tool.name] = _forward(tool, pipeline)
         if tool.undo_name:
-            made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
-            made[preview_name(tool.name)] = _preview(tool, attempts)
+            made.setdefault(tool.undo_name, _undo(tool.undo_name, served, pipeline))
+            made[preview_name(tool.name)] = _preview(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.
         if tool.probe or tool.effect is Effect.READ:
-            made[probe_name(tool)] = _probe(tool, attempts)
+            made[probe_name(tool)] = _probe(tool, pipeline)
         if tool.tracking and tool.tracking.before:
-            made[read_name(tool)] = _read(tool, tool.tracking.before, attempts)
+            made[read_name(tool)] = _read(tool, tool.tracking.before, pipeline)
         if tool.price:
-            made[price_name(tool)] = _price(tool, attempts)
+            made[price_name(tool)] = _price(tool, pipeline)
         if tool.owns:
-            made[owns_name(tool)] = _owns(tool, attempts)
+            made[owns_name(tool)] = _owns(tool, pipeline)
     return made
 
 
-def _forward(tool: AnyTool, watcher: Watcher | None, attempts: Attempts) -> Activity:
+def _forward(tool: AnyTool, pipeline: Pipeline) -> Activity:
     """The activity that makes a tool's call."""
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
         call = _this_attempt(step.call, step.snapshot, repeated=step.repeated)
-        # Only a first attempt gets extra time to start. If a retry has to wait, that may be for an earlier attempt
-        # which hangs at the provider, and the provider's time counts against the timeout.
-        is_first_attempt = call.attempt == 1
-        async with (
-            _watched(watcher, call) as ending,
-            _attempt(attempts, tool.execution.timeout, may_wait=is_first_attempt),
-        ):
-            output = await _answer_of(tool, call, load(tool.args, step.args), attempts)
-            if output.failure is not None:
-                ending.phase = "refused" if output.failure.kind is CauseKind.REFUSED else "failed"
+        if call.attempt == 1 and not step.has_rate_slot:
+            # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
+            # whether the call had been made.
+            delay = await pipeline.reserve_rate_slot(tool)
+            if delay > _RATE_TOLERANCE:
+                message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
+                failure = CallFailure(message=message, outcome=Outcome.REFUSED, rate_slot_in=delay)
+                return StepOutput(result=None, attempt=call.attempt, failure=failure)
+
+        async with _tool_errors(), heartbeats():
+            output = await _answer_of(tool, call, load(tool.args, step.args), pipeline)
 
         # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
         if tool.tracking is None or output.result is None or output.failure is not None:
             return output
-        snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, attempts=attempts)
+        snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
         return StepOutput(result=output.result, attempt=call.attempt, snapshot=snapshot)
 
     return forward
 
 
-async def _answer_of(tool: AnyTool, call: StepContext, args: BaseModel, attempts: Attempts) -> StepOutput:
+async def _answer_of(tool: AnyTool, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
     """Make one attempt at a call. An error that the saga has to handle, and Temporal must not retry, is an answer."""
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
     may_land_late = not tool.fenced and tool.effect is not Effect.READ
+    request = AttemptRequest(tool, Operation.CALL, tool.timeout, call)
+    if call.attempt == 1:
+        # Only a first attempt gets extra time to start. If a retry has to wait, that may be for an earlier attempt
+        # which hangs at the provider, and the provider's time counts against the timeout.
+        allowance = activity.info().heartbeat_timeout or timedelta()
+        request = replace(request, start_allowance=allowance, has_rate_slot=True)
+
     try:
-        if may_land_late:
-            result = await attempts.follow(tool, call, _call_tool(tool, call, args))
-        else:
-            result = await _call_tool(tool, call, args)
+        async with pipeline.attempt(_within_activity(request)):
+            if may_land_late:
+                result = await pipeline.attempts.follow(tool, call, _call_tool(tool, call, args))
+            else:
+                result = await _call_tool(tool, call, args)
     except StillPending as accepted:
         return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
     except NotStarted as error:
@@ -249,13 +247,13 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
 
 
 def _read(
-    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], attempts: Attempts
+    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], pipeline: Pipeline
 ) -> Activity:
     """The activity that reads the object which a call is about to update, so that an undo can restore it."""
 
     @activity.defn(name=read_name(tool))
     async def read(step: StepInput) -> Snapshot:
-        async with _attempt(attempts):
+        async with _attempt(pipeline, AttemptRequest(tool, Operation.READ, CALL_TIMEOUT, step.call)):
             snapshot = await before(_this_attempt(step.call), load(tool.args, step.args))
             return recordable_snapshot(snapshot)
 
@@ -263,14 +261,16 @@ def _read(
 
 
 async def _read_after(
-    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, attempts: Attempts
+    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, pipeline: Pipeline
 ) -> Snapshot | None:
     """Read the object of a call that has answered, so that its undo can recognize a later change by another party.
 
     No failure, not even a cancel, may lose the call's answer. An undo can do without this snapshot.
     """
+    # The read shares its call's rate slot, because the answer is not durable until the activity ends.
+    request = AttemptRequest(tool, Operation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
-        async with _attempt(attempts, _READ_AFTER_WITHIN):
+        async with _attempt(pipeline, request):
             snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
@@ -278,17 +278,17 @@ async def _read_after(
         return None
 
 
-def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: Attempts) -> Activity:
+def _undo(name: str, served: Mapping[str, AnyTool], pipeline: Pipeline) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
-        async with _logged_undo(step), _attempt(attempts):
+        async with _logged_undo(step), _tool_errors():
             # The last check ends the watch, so it has to wait while this worker knows of an attempt that may land.
-            if step.is_last_check and attempts.may_still_land(step.call):
+            if step.is_last_check and pipeline.attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
-                return await _undo_step(step, served, watcher)
+                return await _undo_step(step, served, pipeline)
             except StillPending as accepted:
                 return UndoOutput(effective=False, pending=accepted.pending)
 
@@ -334,14 +334,14 @@ def _marked_as_expected(error: Exception) -> ApplicationError:
     )
 
 
-async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> UndoOutput:
+async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], pipeline: Pipeline) -> UndoOutput:
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     tool = served.get(step.tool)
     if tool is None or tool.undo is None:
         raise ApplicationError(
             f"this worker does not serve tool {step.tool!r}, or the tool has no compensation", non_retryable=True
         )
-    async with _watched(watcher, step.call), _tool_errors():
+    async with _attempt(pipeline, AttemptRequest(tool, Operation.UNDO, tool.undo_timeout, step.call)):
         await check_environment(step.call)
         await _check_not_restored(step.call)
 
@@ -401,14 +401,14 @@ async def _check_not_restored(call: StepContext) -> None:
         raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
 
-def _probe(tool: AnyTool, attempts: Attempts) -> Activity:
+def _probe(tool: AnyTool, pipeline: Pipeline) -> Activity:
     """The activity that asks whether a call took effect, and polls a call that is pending."""
 
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
         # Noted before the probe: an attempt that ends while the probe runs may have landed just after it looked.
-        may_still_land = attempts.may_still_land(step.call)
-        async with _attempt(attempts):
+        may_still_land = pipeline.attempts.may_still_land(step.call)
+        async with _attempt(pipeline, AttemptRequest(tool, Operation.PROBE, CALL_TIMEOUT, step.call)):
             await check_environment(step.call)
             stored = Payloads(step.args, None, step.snapshot)
             if step.left_out is not None:
@@ -441,12 +441,12 @@ async def _read_again(tool: AnyTool, call: StepContext, args: BaseModel) -> Prob
         return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
 
 
-def _preview(tool: AnyTool, attempts: Attempts) -> Activity:
+def _preview(tool: AnyTool, pipeline: Pipeline) -> Activity:
     """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
 
     @activity.defn(name=preview_name(tool.name))
     async def preview(given: PreviewInput) -> Outlook:
-        async with _attempt(attempts):
+        async with _attempt(pipeline, AttemptRequest(tool, Operation.PREVIEW, CALL_TIMEOUT)):
             step = await _committed_step(given)
             if not step.in_effect:
                 return Outlook(is_gone=True)
@@ -476,25 +476,25 @@ async def _committed_step(given: PreviewInput) -> RecordedStep:
     return step
 
 
-def _price(tool: AnyTool, attempts: Attempts) -> Activity:
+def _price(tool: AnyTool, pipeline: Pipeline) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
         if tool.price is None:
             raise ApplicationError(f"tool {tool.name} has no price", non_retryable=True)
-        async with _attempt(attempts):
+        async with _attempt(pipeline, AttemptRequest(tool, Operation.PRICE, CALL_TIMEOUT)):
             return await tool.price(load(tool.args, step.args))
 
     return price
 
 
-def _owns(tool: AnyTool, attempts: Attempts) -> Activity:
+def _owns(tool: AnyTool, pipeline: Pipeline) -> Activity:
     """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
 
     @activity.defn(name=owns_name(tool))
     async def first_foreign(ids: OwnsInput) -> str:
-        async with _attempt(attempts):
+        async with _attempt(pipeline, AttemptRequest(tool, Operation.OWNS, CALL_TIMEOUT)):
             for claimed in ids.claimed:
                 if tool.owns is None or not await tool.owns(ids.principal, claimed, ids.returned):
                     return claimed
@@ -517,31 +517,19 @@ def _this_attempt(call: StepContext, snapshot: Snapshot | None = None, *, repeat
 
 
 @asynccontextmanager
-async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[_Ending]:
-    """Report the body's start and end to ``watcher``. A body that fails without raising sets its ``_Ending``."""
-    ending = _Ending()
-    if watcher is None:
-        yield ending
-        return
-    await watcher(call, "started")
-    phase: Phase = "failed"
-    try:
-        yield ending
-        phase = ending.phase
-    except ApplicationError as error:
-        phase = "refused" if error.type == REFUSED else "failed"
-        raise
-    finally:
-        await watcher(call, phase)
-
-
-@asynccontextmanager
-async def _attempt(
-    attempts: Attempts, limit: timedelta | None = None, *, may_wait: bool = False
-) -> AsyncGenerator[None]:
-    """Run an attempt at a tool's call: with heartbeats, a time limit, and its errors as Temporal failures."""
-    async with _tool_errors(), attempts.limited(limit, may_wait=may_wait), heartbeats():
+async def _attempt(pipeline: Pipeline, request: AttemptRequest) -> AsyncGenerator[None]:
+    """Run the body through the pipeline, with heartbeats, and with its errors as Temporal failures."""
+    async with _tool_errors(), heartbeats(), pipeline.attempt(_within_activity(request)):
         yield
+
+
+def _within_activity(request: AttemptRequest) -> AttemptRequest:
+    """Shorten an attempt to the time of its activity, which the saga may have taken from an earlier release."""
+    available = activity.info().start_to_close_timeout
+    if not available or request.timeout is None:
+        return request
+    timeout = min(request.timeout, available)
+    return replace(request, timeout=timeout, start_allowance=min(request.start_allowance, available - timeout))
 
 
 @asynccontextmanager

@@ -42,7 +42,9 @@ from countermand.saga.model.in_workflow import despite_late_heartbeats, missed_h
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import (
     CALL_TIMEOUT,
+    FIRST_RETRY_PAUSE,
     HEARTBEAT_TIMEOUT,
+    LONGEST_RETRY_PAUSE,
     PROBE_ATTEMPTS,
     SLOW_HEARTBEAT_TIMEOUT,
 )
@@ -81,7 +83,7 @@ class _Limits:
     pickup_timeout: timedelta
 
 
-async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
+async def call_forward(step: Step, *, max_attempts: int, has_rate_slot: bool) -> StepOutput:
     """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``.
 
     Load alone must not fail a call. So if the activity ends only for a missed heartbeat, the call may get one more:
@@ -93,7 +95,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     queue = step.call.queue
     request = step.call.request
     try:
-        return await _run_forward(step, limits)
+        return await _run_forward(step, limits, has_rate_slot=has_rate_slot)
     except ActivityError as error:
         # A call that another process has adopted meanwhile is repeated there, by the step runner.
         has_moved = step.call.queue != queue
@@ -156,7 +158,9 @@ async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Li
         raise
 
 
-async def _run_forward(step: Step, limits: _Limits, *, if_lost: bool = False) -> StepOutput:
+async def _run_forward(
+    step: Step, limits: _Limits, *, if_lost: bool = False, has_rate_slot: bool = False
+) -> StepOutput:
     """Run one activity of a call. With ``if_lost``, its process makes the call only if it missed the previous one."""
     given = StepInput(
         call=step.call,
@@ -165,7 +169,10 @@ async def _run_forward(step: Step, limits: _Limits, *, if_lost: bool = False) ->
         repeated=step.stray_attempt,
         sending=step.sendings,
         if_lost=if_lost,
+        has_rate_slot=has_rate_slot,
     )
+    # Only a retry waits for the rate limit within its activity.
+    rate_wait = step.tool.rate_wait if step.tool.repeatable or step.stray_attempt else timedelta()
     if step.call.queue is not None:
         # The process tells by this number whether it has missed an activity, which ``if_lost`` asks.
         step.sendings += 1
@@ -179,7 +186,7 @@ async def _run_forward(step: Step, limits: _Limits, *, if_lost: bool = False) ->
         schedule_to_start_timeout=limits.pickup_timeout if step.call.queue else None,
         # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
         # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
-        start_to_close_timeout=step.tool.execution.timeout + limits.heartbeat_timeout,
+        start_to_close_timeout=step.tool.timeout + limits.heartbeat_timeout + rate_wait,
         heartbeat_timeout=limits.heartbeat_timeout,
         retry_policy=_retries(limits.attempts),
         cancellation_type=_WAIT,
@@ -201,7 +208,7 @@ async def call_probe(step: Step) -> ProbeOutput:
         StepInput(call=step.call, args=step.args, snapshot=step.snapshot, left_out=step.left_out),
         result_type=ProbeOutput,
         summary=f"did step {step.no} land?",
-        start_to_close_timeout=CALL_TIMEOUT,
+        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(attempts),
     )
@@ -231,7 +238,7 @@ async def call_read(step: Step) -> Snapshot:
         StepInput(call=step.call, args=step.args),
         result_type=Snapshot,
         summary=f"the value before step {step.no}",
-        start_to_close_timeout=CALL_TIMEOUT,
+        start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
         retry_policy=_retries(PROBE_ATTEMPTS),
     )
 
@@ -261,7 +268,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         PriceInput(args=args),
         result_type=Money,
         summary=f"what does {tool.name} cost?",
-        start_to_close_timeout=CALL_TIMEOUT,
+        start_to_close_timeout=CALL_TIMEOUT + tool.rate_wait,
         retry_policy=_retries(PROBE_ATTEMPTS),
     )
     try:
@@ -338,10 +345,10 @@ async def call_undo(
         result_type=UndoOutput,
         activity_id=activity_id,
         summary=f"undo of step {step.no}, {step.tool.name}",
-        start_to_close_timeout=step.tool.undo_timeout,
+        start_to_close_timeout=step.tool.undo_timeout + step.tool.rate_wait,
         schedule_to_close_timeout=overall_timeout,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(max_attempts, first_pause=0.5),
+        retry_policy=_retries(max_attempts, first_pause=timedelta(seconds=0.5)),
         cancellation_type=_WAIT,
     )
     return await _preferring_caller(step, undo)
@@ -367,10 +374,10 @@ def _was_not_taken(error: ActivityError) -> bool:
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
 
 
-def _retries(attempts: int, *, first_pause: float = 0.2) -> RetryPolicy:
+def _retries(attempts: int, *, first_pause: timedelta = FIRST_RETRY_PAUSE) -> RetryPolicy:
     """Retries whose pauses double, from ``first_pause`` to at most 5 seconds."""
     return RetryPolicy(
-        initial_interval=timedelta(seconds=first_pause),
-        maximum_interval=timedelta(seconds=5),
+        initial_interval=first_pause,
+        maximum_interval=LONGEST_RETRY_PAUSE,
         maximum_attempts=attempts,
     )

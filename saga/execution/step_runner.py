@@ -226,20 +226,38 @@ class StepRunner:
         pause = timedelta(seconds=1)
         attempts_left = BUSY_ATTEMPTS
         while True:
-            output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
+            output = await self._call_within_rate_limit(step)
             attempts_left -= 1
             failure = output.failure
             if failure is None or not failure.busy or not attempts_left:
                 return output
 
-            # Between attempts nothing is in flight. So a cancel must not pass, or the outcome would count as unknown.
-            with suppress(asyncio.CancelledError):
-                await wait_until(lambda: step.stopped, within=failure.retry_after or pause)
-            if step.stopped or step.withdrawn:
-                return output
-            if step.irreversible and self._cancelled_before_pivot():
+            if not await self._pause_before_call(step, failure.retry_after or pause):
                 return output
             pause *= 2
+
+    async def _call_within_rate_limit(self, step: Step) -> StepOutput:
+        """Make the forward call. If its activity only reserves a rate slot, wait for that slot and send it again."""
+        has_slot = False
+        while True:
+            output = await call_forward(step, max_attempts=self._ledger.options.max_attempts, has_rate_slot=has_slot)
+            delay = output.failure.rate_slot_in if output.failure else None
+            if delay is None:
+                return output
+            slot = workflow.now() + delay
+            if not await self._pause_before_call(step, delay):
+                return output
+            # After an outage, the calls whose slots have passed must not all be sent at once.
+            has_slot = workflow.now() - slot < SHORT_WAIT
+
+    async def _pause_before_call(self, step: Step, pause: timedelta) -> bool:
+        """Wait before sending a call again that has had no effect, and return whether it is still wanted."""
+        # Nothing is in flight now. So a cancel must not pass, or the outcome would count as unknown.
+        with suppress(asyncio.CancelledError):
+            await wait_until(lambda: step.stopped, within=pause)
+        if step.stopped or step.withdrawn:
+            return False
+        return not (step.irreversible and self._cancelled_before_pivot())
 
     async def _undo_known_part(self, step: Step) -> None:
         """Undo the part of a failed call that its result identifies, then treat the call as unanswered.

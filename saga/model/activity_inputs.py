@@ -64,6 +64,7 @@ class StepInput(Frozen):
         repeated: An earlier activity may have made the call: before a reset, or in a process that was lost.
         sending: For a call on the queue of a single process, how many activities it has had before this one.
         if_lost: The call must be made only if that process has not received the previous one of those activities.
+        has_rate_slot: The saga has waited for the slot that an earlier activity reserved at the rate limit.
     """
 
     call: StepContext
@@ -73,12 +74,14 @@ class StepInput(Frozen):
     repeated: bool = False
     sending: int = Field(default=0, exclude_if=not_)
     if_lost: bool = Field(default=False, exclude_if=not_)
+    has_rate_slot: bool = Field(default=False, exclude_if=not_)
 
 
 class CallFailure(Frozen):
     """Why a call that returned an answer did not succeed. With the outcome ``unknown``, its undo runs.
 
     ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
+    ``rate_slot_in``: the call was not made, and has reserved the slot of its rate limit that comes after this time.
     """
 
     message: Text
@@ -86,6 +89,7 @@ class CallFailure(Frozen):
     kind: CauseKind = CauseKind.REFUSED
     busy: bool = False
     retry_after: timedelta | None = None
+    rate_slot_in: timedelta | None = Field(default=None, exclude_if=not_)
 
     @property
     def partly_done(self) -> bool:

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import CALL_TIMEOUT, LOCK_TIMEOUT
+from countermand.saga.model.retries import LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.types import Frozen, JsonObject
 
@@ -82,11 +82,12 @@ class Execution:
     """How a tool's calls are run.
 
     Args:
-        timeout: The time limit of one attempt. If it is omitted, a plain or LangChain tool gets five minutes for its
-            undo, and also for an effect that has neither a key nor a probe.
+        timeout: The time limit of one attempt. By default 10 seconds; five minutes for an effect that has neither a key
+            nor a probe; and none for a read that its graph runs without the saga.
         lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy.
         max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
-        undo_timeout: The time limit of one attempt at the undo; by default ``timeout``, and at least 10 seconds.
+        undo_timeout: The time limit of one attempt at the undo; by default five minutes, or with a ``timeout``, that
+            time and at least 10 seconds.
         undo_attempts: Attempts at the undo while the saga's caller waits; by default ``max_attempts``, and at least 5.
             After them it is retried in the background, for ``SagaOptions.heal_for``.
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is. It then neither waits
@@ -96,8 +97,8 @@ class Execution:
             declared effects that follow it.
         after: The tools whose calls in the same message must succeed before this one starts, in whichever order the
             model has written them. If one fails, this call is refused.
-        provider: A name for the account that it calls, if that limits calls per second. Its calls, probes and undos
-            then have a task queue of their own, with the rate in ``COUNTERMAND_PROVIDER_RATES``.
+        provider: A name for the account that it calls, if that limits calls per second. All attempts at its calls,
+            probes and undos, in all processes, share the rate in ``COUNTERMAND_PROVIDER_RATES``.
         max_bytes: Maximum size of the arguments, and of the result, as JSON. Larger arguments are refused before the
             call; a call with a larger result is undone.
 
@@ -106,7 +107,7 @@ class Execution:
         Execution(timeout=timedelta(seconds=30), provider="stripe")
     """
 
-    timeout: timedelta = CALL_TIMEOUT
+    timeout: timedelta | None = None
     lock_timeout: timedelta = LOCK_TIMEOUT
     max_attempts: int | None = None
     undo_timeout: timedelta | None = None

@@ -19,6 +19,13 @@ UNDO_ATTEMPTS = 5
 
 PROBE_ATTEMPTS = 3
 
+FIRST_RETRY_PAUSE = timedelta(seconds=0.2)
+LONGEST_RETRY_PAUSE = timedelta(seconds=5)
+"""The pause between two attempts doubles from the first value to the second."""
+
+MAX_RATE_WAIT = timedelta(minutes=4)
+"""How long a running attempt may wait for its provider's rate limit. It ends before the default ``LATE_WINDOW``."""
+
 BUSY_ATTEMPTS = 6
 """The attempts at a call whose provider is busy. Their pauses total 31 seconds, unless the provider sets them."""
 

@@ -13,7 +13,7 @@ from countermand.saga.model.masking import secret_field
 from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import CALL_TIMEOUT, LATE_WINDOW, UNDO_ATTEMPTS
+from countermand.saga.model.retries import CALL_TIMEOUT, LATE_WINDOW, MAX_RATE_WAIT, UNDO_ATTEMPTS
 from countermand.saga.model.types import Effect, Frozen, Principal, Probed, Snapshot, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
@@ -64,6 +64,7 @@ class Tool(Generic[ArgsT, ResultT]):
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``cost="free"``.
         owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
         owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
+        needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
     """
@@ -98,6 +99,7 @@ class Tool(Generic[ArgsT, ResultT]):
     paid_by: str | None = None
     owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
     owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
+    needs_worker: bool = field(default=True, repr=False)
     dynamic: bool = False
 
     def __post_init__(self) -> None:
@@ -157,18 +159,28 @@ class Tool(Generic[ArgsT, ResultT]):
     def late_window(self) -> timedelta:
         """How long after an attempt has ended without an answer its request may still take effect."""
         declared = self.guarantees.late_calls_within
-        return max(LATE_WINDOW, self.execution.timeout) if declared is None else declared
+        return max(LATE_WINDOW, self.timeout) if declared is None else declared
 
     @property
     def lag_window(self) -> timedelta:
         """How long the provider may hide a change that it has confirmed."""
         declared = self.guarantees.late_calls_within
-        return self.execution.timeout if declared is None else declared
+        return self.timeout if declared is None else declared
+
+    @property
+    def timeout(self) -> timedelta:
+        """The time limit of one attempt at a step's call."""
+        return self.execution.timeout or CALL_TIMEOUT
+
+    @property
+    def rate_wait(self) -> timedelta:
+        """How long an activity may have to wait for the provider's rate limit, in addition to its time limit."""
+        return timedelta() if self.execution.provider is None else MAX_RATE_WAIT
 
     @property
     def undo_timeout(self) -> timedelta:
         """The time limit of one attempt at the undo; by default the call's, which is likely to be as slow."""
-        return self.execution.undo_timeout or max(self.execution.timeout, CALL_TIMEOUT)
+        return self.execution.undo_timeout or max(self.timeout, CALL_TIMEOUT)
 
     @property
     def undo_attempts(self) -> int:

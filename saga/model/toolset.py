@@ -32,6 +32,14 @@ def has_lifespan(tool: AnyTool) -> bool:
     return id(tool) in _with_lifespan
 
 
+def runs_on_worker(tool: AnyTool) -> bool:
+    """Whether a tool's code runs on a worker's event loop. Any other tool runs in the graph or block that calls it.
+
+    The connections of a lifespan are bound to the worker's loop, on which they were opened.
+    """
+    return tool.needs_worker or has_lifespan(tool)
+
+
 class Toolset(Mapping[str, AnyTool]):
     """An immutable set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
 

@@ -196,7 +196,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
         OwnsInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
         result_type=str,
         summary=f"may {call.tool.name} use these ids?",
-        start_to_close_timeout=CALL_TIMEOUT,
+        start_to_close_timeout=CALL_TIMEOUT + call.tool.rate_wait,
         retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
     )
     try:

@@ -30,7 +30,6 @@ from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.execution.attempts import LateResult
 from countermand.saga.execution.ledger import (
     INVALID,
     NOT_AWAITED,
@@ -52,6 +51,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Effect, JsonObject, Outcome, ProbeAnswer, SagaOptions
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.attempts import LateResult
 from countermand.saga.recovery.residuals import hold
 from countermand.saga.recovery.sagas import RecordedSaga, read_recorded_saga
 

@@ -35,7 +35,7 @@ from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, previe
 from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
 from countermand.saga.model.outlook import Outlook, mark
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.retries import CALL_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.wording import as_one_line, for_developer, without_detail
 from countermand.saga.recovery.undo_saga import InJob, NotRevocable, Revoked, revoke_as
@@ -357,11 +357,10 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
         PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
         result_type=Outlook,
         summary=f"step {step.no} of {saga.id}",
-        # Only an activity that names no queue is routed to that of its tool's provider, which has the rate limit.
-        task_queue=None if is_own_queue else saga.task_queue,
+        task_queue=saga.task_queue,
         # This job's own queue has a worker. Another application's may have none, and the look would wait forever.
         schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
-        start_to_close_timeout=CALL_TIMEOUT,
+        start_to_close_timeout=CALL_TIMEOUT + MAX_RATE_WAIT,
         retry_policy=_LOOKS,
     )
     try:

@@ -18,7 +18,7 @@ class Rule(Enum):
     REFUSED_AGAIN = "A refusal is final only if no earlier attempt can still run", "saga.execution.activities:_retry"
     SECOND_CHECK = "Without tombstones, an undo is repeated once no attempt can run", "saga.execution.undo:check_again"
     VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.evidence:verified_undo"
-    TIME_LIMIT = "An attempt stops at its time limit", "saga.execution.attempts:Attempts.limited"
+    TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:Attempts.limited"
     STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:_stop"
     REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_steps_after"
     STRICT_ORDER = "Earlier undos wait for one that fails", "saga.execution.undo:waiting_undos"

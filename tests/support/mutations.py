@@ -175,7 +175,7 @@ ALL = {
     ),
     "simulation that watches for a late request only as long as an attempt takes": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
-        (Change("saga/model/tool.py", "max(LATE_WINDOW, self.execution.timeout)", "self.execution.timeout"),),
+        (Change("saga/model/tool.py", "max(LATE_WINDOW, self.timeout)", "self.timeout"),),
     ),
     "simulation whose checks repeat a key that found nothing": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",

@@ -14,15 +14,15 @@ from dataclasses import dataclass, field
 from functools import wraps
 from typing import cast
 
-from langchain_core.tools import BaseTool, StructuredTool
+from langchain_core.tools import BaseTool
 from pydantic import JsonValue
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
-from countermand.saga.model.types import Undone
+from countermand.saga.model.types import Effect, Undone
 from countermand.tools.functions import IS_TOOL, Function
 from countermand.tools.langchain.internals import check_supported, code_of, parse
-from countermand.tools.langchain.saga_tool import content_of, error_in, run_detached
+from countermand.tools.langchain.saga_tool import SagaTool, content_of, error_in, run_detached, running_undo
 from countermand.tools.results import failure_in
 
 
@@ -51,15 +51,15 @@ def as_function(tool: BaseTool) -> Function:
     """Wrap a tool for use as an undo: a function with the tool's parameters, including those that a graph injects."""
     check_supported()
     # The undo may be a declared tool itself. Its code must then run as part of the undo, and not as a new step.
-    tool = getattr(tool, "wrapped", tool)
-    if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
-        # This is a typed tool from ``declare_typed``, whose LangChain tool has only a schema.
+    declared = cast("SagaTool", tool) if isinstance(tool, SagaTool) else None
+    if declared and declared.declaration.needs_worker:
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
+    tool = declared.wrapped if declared else tool
     parameters = _parameters_of(tool)
 
     async def call(**arguments: object) -> object:
         parsed = parse(tool, parameters.to_tool_input(arguments))
-        result = await run_detached(tool, parsed)
+        result = await (_run_declared(declared, parsed) if declared else run_detached(tool, parsed))
 
         error = error_in(result)
         if error is not None:
@@ -74,6 +74,18 @@ def as_function(tool: BaseTool) -> Function:
     vars(call).update(__signature__=parameters.signature, __wrapped__=code_of(tool))
     setattr(call, IS_TOOL, True)
     return call
+
+
+async def _run_declared(tool: SagaTool, arguments: Mapping[str, object]) -> object:
+    """Run a declared tool's code, and judge its outcome by its own declaration, such as its ``refusals``."""
+    definition = tool.definition
+    if tool.declaration.effect is Effect.READ:
+        return await run_detached(tool.wrapped, arguments)
+    if undo := running_undo.get():
+        arguments = {**arguments, **definition.parameters.values(undo.call)}
+    with definition.declared.classifying_errors(definition.results):
+        result = await run_detached(tool.wrapped, arguments)
+    return tool.checked(result, arguments)
 
 
 def _parameters_of(tool: BaseTool) -> _Parameters:

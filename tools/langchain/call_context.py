@@ -27,11 +27,12 @@ from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.saga.model.tool import AnyTool, Tracking
-from countermand.saga.model.toolset import bound
+from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
+from countermand.saga.pipeline.attempts import tool_of_attempt
 from countermand.tools.functions import Function
 from countermand.tools.langchain.results import as_json
-from countermand.tools.langchain.saga_tool import block_scope
+from countermand.tools.langchain.saga_tool import RunningUndo, block_scope, running_undo
 from countermand.tools.results import held_result
 
 T = TypeVar("T")
@@ -167,11 +168,22 @@ def with_call_context(tool: AnyTool) -> AnyTool:
     return replace(
         tool,
         forward=_in_call_context(tool.forward),
-        undo=_in_call_context(tool.undo) if tool.undo else None,
+        undo=_in_call_context(_as_running_undo(tool.undo)) if tool.undo else None,
         probe=_in_call_context(tool.probe) if tool.probe else None,
         preview=_in_call_context(tool.preview) if tool.preview else None,
         tracking=tracking,
     )
+
+
+def _as_running_undo(undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
+    """Wrap an undo, so that it may call declared tools."""
+
+    @wraps(undo)
+    async def run(call: StepContext, *arguments: object) -> T:
+        with bound(running_undo, RunningUndo(call)):
+            return await undo(call, *arguments)
+
+    return run
 
 
 def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
@@ -257,7 +269,12 @@ def on_application_loop(function: Function) -> Function:
             return _await_on_application_loop(returned)
         return returned
 
-    return call
+    @wraps(function)
+    async def acall(**arguments: object) -> object:
+        return await cast("Awaitable[object]", call(**arguments))
+
+    # A sync wrapper would need a thread only to create the coroutine.
+    return acall if inspect.iscoroutinefunction(function) else call
 
 
 def _with_deferred_work(returned: object) -> object:
@@ -293,7 +310,8 @@ async def _await_in_order(parts: Sequence[object]) -> list[object]:
 
 async def _await_on_application_loop(work: Awaitable[object]) -> object:
     """Await work on the application's loop. If that loop is missing, stopped or blocked, await it on this loop."""
-    loop = application_loop.get()
+    tool = tool_of_attempt()
+    loop = None if tool and runs_on_worker(tool) else application_loop.get()
     if loop is None or not loop.is_running() or not await _responds(loop):
         return await work
 

@@ -12,23 +12,21 @@ the model sees only ``hotel``, the step supplies ``idempotency_key``, and ``Book
 
 import inspect
 import logging
-import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from datetime import timedelta
-from typing import Annotated, Any
+from typing import Annotated, Any, get_args
 
 from langchain_core.runnables import RunnableConfig
-from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, ToolException
+from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
 from countermand.saga.model.ids import is_key
-from countermand.saga.model.options import Cost, Execution, Guarantees, Trust
-from countermand.saga.model.retries import CALL_TIMEOUT
+from countermand.saga.model.options import Cost, Guarantees, Trust
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
+from countermand.saga.model.types import JSON_OBJECT, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.declaration import Declaration, complete
@@ -43,44 +41,75 @@ from countermand.tools.langchain.saga_tool import (
     Definition,
     SagaTool,
     StepParameters,
-    content_of,
-    error_in,
-    message_in,
+    check_result,
     run_detached,
-    text_of,
 )
-from countermand.tools.results import Results, finished, result_type
-
-_PATIENT_TIMEOUT = timedelta(minutes=5)
-"""The default timeout where giving up early would do harm. See ``_with_default_timeouts``."""
+from countermand.tools.results import Results, result_type
+from countermand.tools.typed_functions import bare_spec_of, is_typed
 
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
-    """Declare a tool. Raises ``ToolDeclarationError``."""
+    """Declare a tool of any form. Raises ``ToolDeclarationError``."""
     check_supported()
-    tool = _as_tool(target)
+    if inspect.isroutine(target) and is_typed(target):
+        tool, bare = _adapt_spec(bare_spec_of(target, declared), target, declared)
+    else:
+        tool, bare = _adapt_tool(_as_tool(target), declared)
+
+    try:
+        spec = with_call_context(complete(bare.tool, _with_application_loop(bare.declared), bare.results))
+    except UnknownParameter as unknown:
+        if unknown.parameter in _unrecorded_arguments(tool, bare.parameters):
+            raise _asks_for_injected(unknown.role, unknown.parameter) from None
+        raise
+    callbacks = _callbacks_of(declared)
+    _check_asks_no_injected(tool, bare.parameters, callbacks)
+    if spec.outbox and not spec.needs_worker:
+        _check_needs_no_graph(tool)
+
+    # An argument of the tool with this name hides the saga's principal from the callbacks.
+    needs_principal = "principal" not in _argument_names(tool) and _any_takes(callbacks, "principal")
+    return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
+
+
+def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
+    """Make a complete specification, such as that of a built-in tool, available to graphs."""
+    check_supported()
+    return _wrap(*_adapt_spec(tool, tool.forward, declared or Declaration(tool.effect, {})))
+
+
+def _adapt_spec(spec: AnyTool, code: Function, declared: Declaration) -> tuple[BaseTool, Definition]:
+    """Give a specification the LangChain tool that shows it to a model. That tool has no code of its own."""
+    schema = spec.args.model_json_schema() | {"title": spec.name}
+    tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
+    parameters = StepParameters(keys=frozenset(), contexts=frozenset())
+    return tool, Definition(spec, code, Results(spec.result), declared, parameters)
+
+
+def _adapt_tool(tool: BaseTool, declared: Declaration) -> tuple[BaseTool, Definition]:
+    """Derive a specification with only the call from a LangChain tool, and hide the parameters that a step fills."""
     _check_is_not_method(tool)
-    hints = hints_of(code_of(tool))
+    code = code_of(tool)
+    hints = hints_of(code)
     argument_names = _argument_names(tool)
     _check_config_argument(tool, argument_names, hints)
 
     parameters = _step_parameters(tool, argument_names, hints)
     tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
     declared = _with_defaults(declared, tool, parameters)
-    results = results_for(result_type(hints.get("return", Any)), declared.record)
-    try:
-        step = _as_step(tool, declared, parameters, results)
-    except UnknownParameter as unknown:
-        if unknown.parameter in _unrecorded_arguments(tool, parameters):
-            raise _asks_for_injected(unknown.role, unknown.parameter) from None
-        raise
-
-    callbacks = _callbacks_of(declared)
-    _check_asks_no_injected(tool, parameters, callbacks)
-    namesakes.note(step)
-    # An argument of the tool with this name hides the saga's principal from the callbacks.
-    needs_principal = "principal" not in argument_names and _any_takes(callbacks, "principal")
-    return _wrap(tool, Definition(step, results, declared, parameters, needs_principal))
+    returns = hints.get("return", Any)
+    results = results_for(result_type(returns), declared.record)
+    spec = Tool(
+        name=tool.name,
+        description=tool.description,
+        effect=declared.effect,
+        args=_args_model(tool),
+        result=results.model,
+        forward=_forward(tool, parameters, results, declared),
+        needs_worker=False,
+    )
+    may_be_pending = Pending in (returns, *get_args(returns))
+    return tool, Definition(spec, code, results, declared, parameters, may_be_pending=may_be_pending)
 
 
 def _check_is_not_method(tool: BaseTool) -> None:
@@ -125,47 +154,7 @@ def _with_defaults(declared: Declaration, tool: BaseTool, parameters: StepParame
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
     # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
     forwards = isinstance(tool.args_schema, dict)
-    declared = replace(declared, guarantees=guarantees, forwards=forwards)
-    if declared.effect is Effect.READ:
-        return declared
-
-    given = declared.options.get("execution", Execution())
-    execution = _with_default_timeouts(given, can_recover=guarantees.idempotent or declared.can_look_up)
-    return replace(declared, options={**declared.options, "execution": execution})
-
-
-def _with_default_timeouts(execution: Execution, *, can_recover: bool) -> Execution:
-    """Give an effect long timeouts, unless the user has chosen one. ``can_recover``: it has a key or a probe."""
-    # Only the field's default is this very object, so a user can still choose the same ten seconds.
-    if execution.timeout is not CALL_TIMEOUT:
-        return execution
-    if not can_recover:
-        # Timing out early would only leave the call's outcome unknown. The undo's timeout follows this one.
-        return replace(execution, timeout=_PATIENT_TIMEOUT)
-    # An undo that times out continues in its thread, and would overlap with the next attempt.
-    return replace(execution, undo_timeout=execution.undo_timeout or _PATIENT_TIMEOUT)
-
-
-def _as_step(tool: BaseTool, declared: Declaration, parameters: StepParameters, results: Results) -> AnyTool:
-    """Build the ``Tool`` that a saga runs as a step, with its undo and its probe."""
-    bare = Tool(
-        name=tool.name,
-        description=tool.description,
-        effect=declared.effect,
-        args=_args_model(tool),
-        result=results.model,
-        forward=_forward(tool, parameters, results, declared),
-    )
-    completed = complete(bare, _with_application_loop(declared), results)
-    step = with_call_context(completed)
-
-    if step.outbox:
-        _check_needs_no_graph(tool)
-    if step.undo_name and "." not in step.undo_name:
-        # Tools and undos are both activities, whose names must differ. But the undo ``cancel`` is often a tool of the
-        # same agent too, so it is named ``book.cancel``. A name with a dot, like ``book.undo``, is unique already.
-        step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
-    return step
+    return replace(declared, guarantees=guarantees, forwards=forwards)
 
 
 def _check_needs_no_graph(tool: BaseTool) -> None:
@@ -193,22 +182,9 @@ def _any_takes(callbacks: list[Function], parameter: str) -> bool:
     return any(parameter in inspect.signature(callback).parameters for callback in callbacks)
 
 
-def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
-    """Declare a tool over pydantic models. It runs on the worker, where the connections of its toolset are open."""
-    check_supported()
-    schema = tool.args.model_json_schema() | {"title": tool.name}
-    # This LangChain tool has no code. It only shows the model a name, a description and a schema.
-    shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
-    namesakes.note(tool)
-
-    # A ``Tool`` that is already complete has no declaration. It has all its options itself.
-    declared = declared or Declaration(tool.effect, {})
-    parameters = StepParameters(keys=frozenset(), contexts=frozenset())
-    return _wrap(shown, Definition(tool, Results(tool.result), declared, parameters, on_worker=True))
-
-
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     """Create a ``SagaTool`` with the name, the schema and all other settings of ``tool``."""
+    namesakes.note(definition.tool)
     fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
     fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
     declared = SagaTool(**fields, wrapped=tool, definition=definition)
@@ -359,12 +335,8 @@ def _forward(
         given = _given_arguments(args)
         arguments = _parse_unchanged(tool, given)
 
-        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
-        already_handled = sys.exception()
-        try:
+        with declared.classifying_errors(results):
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
-        except Exception as error:
-            raise declared.tool_error(error, results, already_handled) from error
         return record_result(result, given, results, declared)
 
     return forward
@@ -402,13 +374,7 @@ def record_result(
     result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
 ) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
-    _raise_error_message(result, results, declared)
-    result = finished(result)
-
-    if declared.refusals.include_result(result):
-        raise ToolRefused(text_of(result))
-    declared.raise_if_looks_failed(result, content_of(result), arguments, results)
-
+    check_result(result, arguments, results, declared)
     recorded = results.record(result)
     # ``AnyResults.record`` sets this field to None for a value that no other process could restore.
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
@@ -418,15 +384,3 @@ def record_result(
             type(result).__name__,
         )
     return recorded
-
-
-def _raise_error_message(result: object, results: Results, declared: Declaration) -> None:
-    """If a tool has returned a ``ToolMessage`` with an error, treat that error as if the tool had raised it."""
-    error = error_in(result)
-    if error is None:
-        return
-    message = message_in(result)
-    if message is not None and isinstance(message.content, list):
-        # Blocks of content come from an MCP server, whose answer the tool has passed on.
-        declared = replace(declared, forwards=True)
-    raise declared.tool_error(ToolException(error), results)

@@ -9,26 +9,29 @@ graph calls it, LangChain runs it like any other tool. But instead of the user's
 """
 
 import inspect
-from collections.abc import Awaitable, Mapping, Sequence
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
-from functools import cached_property, wraps
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Annotated, Any, Generic, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langchain_core.tools import BaseTool
+from langchain_core.tools import BaseTool, ToolException
 from langgraph.types import Command
 from pydantic import Field, GetPydanticSchema
-from pydantic_core import to_json
-from temporalio import activity
 from typing_extensions import override
 
-from countermand.saga.execution.attempts import in_thread
-from countermand.saga.model.errors import NoTransaction
+from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, StepContext
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.attempts import in_thread
 from countermand.tools.declaration import Declaration
 from countermand.tools.functions import Function, call_function
 from countermand.tools.langchain.internals import (
@@ -40,7 +43,7 @@ from countermand.tools.langchain.internals import (
     start,
     without_injected,
 )
-from countermand.tools.results import Results
+from countermand.tools.results import Results, as_text
 
 SCOPE = "__countermand"
 """The entry of a run's ``configurable`` that holds its ``Scope``. LangGraph stores no entry with this prefix."""
@@ -72,27 +75,29 @@ class Definition:
 
     Attributes:
         tool: The tool as a saga knows it.
+        code: The function that its author wrote.
         results: How its results are recorded and restored.
         declared: What its decorator was given.
         parameters: The parameters that its step fills.
         needs_principal: Whether one of its callbacks, such as its undo or probe, takes a ``principal`` parameter.
-        on_worker: Whether the wrapped tool has only a schema, and the activity runs ``tool.forward`` on a worker.
+        may_be_pending: Whether its return annotation includes ``Pending``.
     """
 
     tool: AnyTool
+    code: Function
     results: Results
     declared: Declaration
     parameters: StepParameters
     needs_principal: bool = False
-    on_worker: bool = False
+    may_be_pending: bool = False
 
     def has_functions_of(self, other: "Definition") -> bool:
         """Whether both were declared with the very same undo, probe, price and checks of ownership.
 
         A saga knows a tool only by its name. So it accepts two tools of one name only if they share these functions.
         """
-        if self.on_worker or other.on_worker:
-            # Such a tool may bring functions that its declaration does not list.
+        if runs_on_worker(self.tool) or runs_on_worker(other.tool):
+            # A worker finds the call itself by name too.
             return False
         own = self.declared
         theirs = other.declared
@@ -140,6 +145,24 @@ class Invocation:
         if step:
             arguments.update(self.tool.definition.parameters.values(step))
         return arguments
+
+
+@dataclass
+class RunningUndo:
+    """An attempt at an undo. The declared tools that it calls are part of it, and are no steps themselves."""
+
+    call: StepContext
+    _made: Counter[str] = field(default_factory=Counter[str])
+
+    def context_for(self, invocation: Invocation) -> StepContext:
+        """Return the context of such a call, whose key is its own, and is the same in every attempt at the undo."""
+        identity = f"{invocation.tool.name} {as_text(invocation.chosen)}"
+        self._made[identity] += 1
+        key = uuid.uuid5(uuid.NAMESPACE_OID, f"{self.call.key} {identity} {self._made[identity]}")
+        return self.call.model_copy(update={"key": str(key)})
+
+
+running_undo: ContextVar[RunningUndo | None] = ContextVar("running_undo", default=None)
 
 
 class Scope(Protocol):
@@ -216,16 +239,8 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
 
     @property
     def func(self) -> Function:
-        """The tool's function, which ``ToolNode`` inspects for injected arguments. In a transaction, it runs a step."""
-        code = code_of(self.wrapped)
-
-        @wraps(code)
-        def call(*args: object, **kwargs: object) -> object:
-            if current_scope():
-                return self(*args, **kwargs)
-            return code(*args, **kwargs)
-
-        return call
+        """The undecorated function. A call of it is no step, so nothing undoes it: use it in tests and in tools."""
+        return self.definition.code
 
     @property
     def __name__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -260,7 +275,10 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     def _parse_call(self, tool_input: str | dict[str, Any], call_id: str | None) -> dict[str, Any]:
         try:
             arguments = parse(self.wrapped, tool_input, call_id)
-        except Exception:
+        except Exception as error:
+            if running_undo.get() is not None:
+                # ``handle_validation_error`` would turn this into a text, and the undo would count as done.
+                raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
                 scope.note_unparsed(self.declaration, tool_input, call_id)
@@ -276,11 +294,16 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         config: RunnableConfig,
         run_manager: CallbackManagerForToolRun | None = None,
     ) -> object:
-        if inspect.iscoroutinefunction(code_of(self.wrapped)):
+        scope = self._scope(config)
+        runs_here = scope is None or not runs_on_worker(self.declaration)
+        if runs_here and inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
         invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
-        if scope := self._scope(config):
+        if scope:
             return scope.call(invocation)
+        if undo := running_undo.get():
+            with self._failing_undo():
+                return self.checked(invocation.run(undo.context_for(invocation)), invocation.chosen)
         return invocation.run(None)
 
     @override
@@ -294,7 +317,25 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
         if scope := self._scope(config):
             return await scope.acall(invocation)
+        if undo := running_undo.get():
+            with self._failing_undo():
+                return self.checked(await invocation.arun(undo.context_for(invocation)), invocation.chosen)
         return await invocation.arun(None)
+
+    def checked(self, result: object, arguments: Mapping[str, object]) -> object:
+        """Return the result of a call that is part of an undo. Raises ``ToolError`` unless it is a success."""
+        check_result(result, arguments, self.definition.results, self.definition.declared)
+        return result
+
+    @contextmanager
+    def _failing_undo(self) -> Generator[None]:
+        """Keep ``handle_tool_error`` from turning a failure within an undo into an ordinary result."""
+        try:
+            yield
+        except ToolException as error:
+            if not self.handle_tool_error:
+                raise
+            raise self.definition.declared.tool_error(error, self.definition.results) from error
 
     def _scope(self, config: RunnableConfig) -> Scope | None:
         """Return the call's scope, or None if the call needs no transaction because it is a read or part of an undo.
@@ -305,13 +346,12 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         scope = current_scope(config)
         if scope is not None:
             return scope
-        if self.definition.on_worker:
-            # Such a tool has no code in this process, so even a read has to be a step.
+        if self.declaration.needs_worker:
+            # Only an activity can run such a tool, so even a read has to be a step.
             raise NoTransaction(self.name)
 
         # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
-        is_in_undo = activity.in_activity() and ":undo" in activity.info().activity_id
-        if is_in_undo or self.declaration.effect is Effect.READ:
+        if running_undo.get() is not None or self.declaration.effect is Effect.READ:
             return None
         raise NoTransaction(self.name)
 
@@ -326,6 +366,17 @@ async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> objec
 
 # A LangChain tool can return its answer in many forms: a plain value, a ``ToolMessage``, a ``Command`` with such a
 # message, a tuple of content and artifact, or a list of content blocks. The functions below look inside of them.
+
+
+def check_result(result: object, arguments: Mapping[str, object], results: Results, declared: Declaration) -> None:
+    """Raise the ``ToolError`` that a result means, unless it is a success. An error message counts as if raised."""
+    message = message_in(result)
+    if message is not None and message.status == "error":
+        if isinstance(message.content, list):
+            # Blocks of content come from an MCP server, whose answer the tool has passed on.
+            declared = replace(declared, forwards=True)
+        raise declared.tool_error(ToolException(message.text), results)
+    declared.check_result(result, content_of(result), arguments, results)
 
 
 def message_in(result: object) -> ToolMessage | None:
@@ -368,5 +419,4 @@ def content_of(result: object) -> object:
 
 def text_of(result: object) -> str:
     """A result as a model reads it."""
-    content = content_of(result)
-    return content if isinstance(content, str) else to_json(content, fallback=str, bytes_mode="base64").decode()
+    return as_text(content_of(result))

@@ -24,13 +24,14 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, ProgrammingError
 from typing_extensions import Unpack
 
-from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
+from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.storage.schema import SchemaMismatch
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.sql.bookkeeping import (
@@ -270,7 +271,7 @@ def sql_tool(
     execution = options.get("execution", Execution())
     if effect != "read":
         # A write waits for other sagas within its attempt, so the attempt needs that much more time.
-        options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
+        options["execution"] = replace(execution, timeout=(execution.timeout or CALL_TIMEOUT) + execution.lock_timeout)
 
     def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> "SagaTool[ArgsT, ResultT]":
         args_model, result_model = _signature(function)

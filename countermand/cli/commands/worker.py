@@ -22,7 +22,6 @@ from countermand.cli.options.graphs import (
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
-from countermand.runtime.worker import providers_of
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.wording import counted
@@ -116,7 +115,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
     tools = list(sagas.tools.values())
     if shared_tools:
         tools += shared_tools.values()
-    known = providers_of(tools)
+    known = sorted({tool.execution.provider for tool in tools if tool.execution.provider})
 
     unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
     if unknown:

@@ -34,7 +34,6 @@ from countermand.runtime.deployment import Builds, read_builds
 from countermand.runtime.embedded import Endpoints
 from countermand.runtime.embedded.programs import Program, last_used
 from countermand.runtime.key_rotation import KeyUse, read_key_use
-from countermand.runtime.worker import providers_of, queue_of_provider
 from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA, read_log
 from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
@@ -43,7 +42,7 @@ from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
-from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
@@ -363,8 +362,6 @@ def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None)
     swarms = queue_of_swarms(task_queue)
 
     queues = {task_queue: workflows, swarms: workflows}
-    for provider in providers_of(tools_of(client).values()):
-        queues[queue_of_provider(task_queue, provider)] = activities
     if graph is not None and graph.task_queue is not None:
         # The user's own graph, whose turns run on the queue of its application.
         queues[graph.task_queue] = workflows

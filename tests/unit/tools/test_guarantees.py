@@ -99,4 +99,4 @@ def test_only_a_timeout_replaces_the_default_timeouts(
 
     declared = ship.declaration
 
-    assert (declared.execution.timeout.total_seconds(), declared.undo_timeout.total_seconds()) == seconds
+    assert (declared.timeout.total_seconds(), declared.undo_timeout.total_seconds()) == seconds

@@ -27,10 +27,10 @@ from botocore.parsers import ResponseParserError
 from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_pascal
 
-from countermand.saga.execution.attempts import in_thread
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.toolset import bound
+from countermand.saga.pipeline.attempts import in_thread
 
 ResponseT = TypeVar("ResponseT", bound="Response")
 

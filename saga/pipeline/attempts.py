@@ -60,12 +60,14 @@ class _Running:
     """The attempt that the calling code belongs to.
 
     Attributes:
+        tool: Its tool.
         threads: The pool for its blocking code.
         timeout: Interrupts the attempt.
         limit: The seconds that its code may take; None if there is no limit.
         allowance: The seconds for which its code may still wait to start, without using up that limit.
     """
 
+    tool: AnyTool
     threads: Executor
     timeout: asyncio.Timeout
     limit: float | None
@@ -96,28 +98,24 @@ class Attempts:
         self._reports: set[asyncio.Task[None]] = set()
 
     @asynccontextmanager
-    async def limited(self, limit: timedelta | None = None, *, may_wait: bool = False) -> AsyncGenerator[None]:
-        """Run the body of an activity with its threads, and interrupt it with ``ToolUnavailable`` at its time limit.
+    async def limited(
+        self, tool: AnyTool, operation: str, limit: timedelta | None, allowance: timedelta
+    ) -> AsyncGenerator[None]:
+        """Run the body with its function's threads, and interrupt it with ``ToolUnavailable`` at its time limit.
 
-        An attempt would learn only from its next heartbeat that Temporal has given it up. Until then it could begin a
+        An activity would learn only from its next heartbeat that Temporal has given it up. Until then it could begin a
         call that the provider can't tell from a valid one.
 
         Args:
-            limit: How long the tool's code may take; by default as long as the activity.
-            may_wait: Whether the rest of the activity's time is an allowance for that code to start.
+            tool: The tool whose code runs.
+            operation: Which of its functions runs.
+            limit: How long that code may take; None for no limit.
+            allowance: How long it may wait to start.
         """
-        info = activity.info()
-        activity_timeout = info.start_to_close_timeout
-        seconds = None
-        allowance = 0.0
-        if activity_timeout:
-            limit = min(limit, activity_timeout) if limit else activity_timeout
-            seconds = limit.total_seconds()
-            if may_wait:
-                allowance = (activity_timeout - limit).total_seconds()
-
+        seconds = None if limit is None else limit.total_seconds()
         timeout = asyncio.timeout(seconds)
-        running = _Running(self._threads[info.activity_type], timeout, limit=seconds, allowance=allowance)
+        threads = self._threads[f"{operation} {tool.name}"]
+        running = _Running(tool, threads, timeout, limit=seconds, allowance=allowance.total_seconds())
         try:
             async with timeout:
                 with bound(_running, running):
@@ -199,6 +197,12 @@ def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
 
 
 # Code that runs in another thread, or on another event loop.
+
+
+def tool_of_attempt() -> AnyTool | None:
+    """The tool of the running attempt; None outside an attempt."""
+    running = _running.get()
+    return None if running is None else running.tool
 
 
 def threads_of_attempt() -> Executor | None:

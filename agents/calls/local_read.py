@@ -1,0 +1,142 @@
+"""Runs a read in its graph's process, without a round trip to its saga.
+
+Each attempt goes through the same pipeline as a step's. Temporal retries a step, and this module retries a local read,
+with the same limits.
+"""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from functools import partial
+
+from langgraph.errors import GraphBubbleUp
+from opentelemetry.trace import Span, get_current_span
+
+from countermand.agents.calls import results
+from countermand.agents.calls.caller import Caller, SyncCaller
+from countermand.agents.calls.tool_code import Attempt
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.model.errors import CountermandError, ToolError, ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import FIRST_RETRY_PAUSE, LONGEST_RETRY_PAUSE
+from countermand.saga.model.toolset import bound
+from countermand.saga.pipeline.attempts import in_thread
+from countermand.saga.pipeline.pipeline import AttemptRequest, Operation
+from countermand.saga.pipeline.spans import as_current
+from countermand.tools.langchain.saga_tool import Invocation
+
+_running_reads: ContextVar[tuple["LocalRead", ...]] = ContextVar("running_reads", default=())
+
+
+def note_possible_effect() -> None:
+    """Prevent a retry of the reads around the calling code, which would repeat the effect that it is about to have.
+
+    A tool that runs a subagent may be declared as a read, although the subagent's tools have effects.
+    """
+    for read in _running_reads.get():
+        read.is_repeatable = False
+
+
+class LocalRead:
+    """One call of a read that is not a step.
+
+    Attributes:
+        is_repeatable: Whether a failed attempt may be retried.
+    """
+
+    def __init__(self, transaction: Transaction, invocation: Invocation) -> None:
+        self.is_repeatable = True
+        self._transaction = transaction
+        self._invocation = invocation
+        self._tool = invocation.tool.declaration
+        self._last = Attempt()
+
+    def run(self) -> object:
+        """Make the call from a thread."""
+        context = copy_context()
+
+        async def run_code(caller: Caller) -> None:
+            code = partial(self._run_code, self._last, get_current_span())
+            if self._tool.execution.timeout is None:
+                # Some clients, such as SQLite's, work only in the thread that has opened them.
+                await caller.call(code, None)
+            else:
+                # A thread can't be interrupted, so the caller can stop waiting only if another one runs the code.
+                await in_thread(partial(context.copy().run, code))
+
+        def with_retries(caller: Caller) -> Coroutine[object, object, None]:
+            return self._with_retries(partial(run_code, caller))
+
+        SyncCaller(self._transaction.engine.submit, with_retries).wait()
+        return self._result()
+
+    async def arun(self) -> object:
+        """Make the call from an event loop."""
+
+        async def run_code() -> None:
+            with self._classified(self._last):
+                self._last.returned = [await self._invocation.arun(None)]
+
+        await self._with_retries(run_code)
+        return self._result()
+
+    def _run_code(self, attempt: Attempt, span: Span) -> None:
+        with as_current(span), self._classified(attempt):
+            attempt.returned = [self._invocation.run(None)]
+
+    async def _with_retries(self, run_code: Callable[[], Awaitable[None]]) -> None:
+        """Make attempts until one has a final outcome, and leave that in ``_last``."""
+        engine = self._transaction.engine
+        request = AttemptRequest(self._tool, Operation.CALL, self._tool.execution.timeout)
+        attempts_left = self._tool.execution.max_attempts or engine.options.max_attempts
+        pause = FIRST_RETRY_PAUSE
+        await engine.prepare_rate_limit(self._tool)
+
+        while True:
+            self._last = Attempt()
+            attempts_left -= 1
+            try:
+                with as_current(self._transaction.span):
+                    async with engine.activities.pipeline.attempt(request):
+                        await run_code()
+            except ToolError as error:
+                # A thread that has timed out may still write to its own ``Attempt``.
+                self._last = Attempt(raised=self._last.raised or error, meaning=error)
+                if not (isinstance(error, ToolUnavailable) and attempts_left and self.is_repeatable):
+                    return
+                delay = error.retry_after or pause
+            else:
+                return
+            await asyncio.sleep(delay.total_seconds())
+            pause = min(2 * pause, LONGEST_RETRY_PAUSE)
+
+    @contextmanager
+    def _classified(self, attempt: Attempt) -> Generator[None]:
+        """Keep the exception of the tool's code for the caller, and raise the ``ToolError`` that it means."""
+        already_handled = sys.exception()
+        try:
+            with bound(_running_reads, (*_running_reads.get(), self)):
+                yield
+        except GraphBubbleUp as interrupt:
+            attempt.raised = interrupt
+        except Exception as error:  # noqa: BLE001 - ``_result`` raises it
+            attempt.raised = error
+            if isinstance(error, CountermandError) and not isinstance(error, ToolError):
+                # This is a mistake in the application, or the end of its saga. No retry can change it.
+                self.is_repeatable = False
+            definition = self._invocation.tool.definition
+            raise definition.declared.tool_error(error, definition.results, already_handled) from None
+
+    def _result(self) -> object:
+        """Return the last attempt's value, or report its failure.
+
+        As after a step, a model gets a message for a timeout, ``ToolRefused`` or ``ToolUnavailable``. Any other
+        exception is left to the graph's own error handling.
+        """
+        error = self._last.raised
+        if error is None:
+            return self._last.returned[0]
+        if isinstance(error, ToolRefused | ToolUnavailable):
+            return results.refusal(self._invocation, self._last, error.for_model(self._tool.name), warning="")
+        raise error

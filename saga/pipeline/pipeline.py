@@ -1,0 +1,131 @@
+"""The stages of every attempt at a call, a read, a probe or an undo.
+
+::
+
+    rate limit  ->  span  ->  timeout  ->  the tool's code  ->  outcome
+
+An activity enters the pipeline (``saga/execution/activities.py``), and so does a read that a graph runs without its
+saga (``agents/calls/local_read.py``). Whether the code then runs on the worker or in its caller is only a transport.
+Either way, the tool's declaration has converted a failure to a ``ToolError`` when it leaves the code.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import StrEnum
+from typing import Literal
+
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.retries import MAX_RATE_WAIT
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import StepContext
+from countermand.saga.pipeline.attempts import Attempts
+from countermand.saga.pipeline.spans import as_current, mark_failed, start_attempt_span
+
+Phase = Literal["started", "done", "refused", "failed"]
+
+ProgressListener = Callable[[StepContext, Phase], Awaitable[None]]
+"""Called when an attempt at a step's call or undo begins and ends. It must not raise."""
+
+ReserveSlot = Callable[[], Awaitable[timedelta]]
+"""Reserves the next free slot of a rate limit, and returns the time until that slot."""
+
+
+class Operation(StrEnum):
+    """Which of a tool's functions an attempt runs. The value begins the name of its span."""
+
+    CALL = "execute_tool"
+    UNDO = "undo"
+    PROBE = "probe"
+    READ = "read"
+    PREVIEW = "preview"
+    PRICE = "price"
+    OWNS = "owns"
+
+
+@dataclass(frozen=True)
+class AttemptRequest:
+    """An attempt that is about to be made.
+
+    Attributes:
+        tool: Its tool.
+        operation: The function that it runs.
+        timeout: How long that function may take; None for no limit.
+        call: Its step, if it has one.
+        start_allowance: How long the function may wait for a thread before its timeout begins.
+        has_rate_slot: Whether it has already waited for its provider's rate limit.
+    """
+
+    tool: AnyTool
+    operation: Operation
+    timeout: timedelta | None
+    call: StepContext | None = None
+    start_allowance: timedelta = timedelta()
+    has_rate_slot: bool = False
+
+
+@dataclass
+class Pipeline:
+    """The pipeline of one worker process.
+
+    Attributes:
+        rate_limits: By the provider that tools name in ``Execution``. Other providers are unlimited.
+        listener: Receives the progress of steps, for a conversation's live display.
+        attempts: The attempts that are still running.
+    """
+
+    rate_limits: Mapping[str, ReserveSlot] = field(default_factory=dict[str, ReserveSlot])
+    listener: ProgressListener | None = None
+    attempts: Attempts = field(default_factory=Attempts)
+
+    @asynccontextmanager
+    async def attempt(self, request: AttemptRequest) -> AsyncGenerator[None]:
+        """Run the body as one attempt. Raises ``ToolUnavailable`` at its timeout."""
+        if not request.has_rate_slot:
+            await self._wait_for_rate_slot(request.tool)
+        async with (
+            self._observed(request),
+            self.attempts.limited(request.tool, request.operation, request.timeout, request.start_allowance),
+        ):
+            yield
+
+    async def reserve_rate_slot(self, tool: AnyTool) -> timedelta:
+        """Reserve a slot at the tool's provider, and return the time until it; zero if there is no limit."""
+        reserve = self.rate_limits.get(tool.execution.provider or "")
+        return timedelta() if reserve is None else await reserve()
+
+    async def _wait_for_rate_slot(self, tool: AnyTool) -> None:
+        delay = await self.reserve_rate_slot(tool)
+        if delay > MAX_RATE_WAIT:
+            raise ToolUnavailable(
+                f"the rate limit of {tool.execution.provider!r} has no free slot for {delay.total_seconds():.0f} s: "
+                "run fewer sagas at once, or raise its rate in COUNTERMAND_PROVIDER_RATES"
+            )
+        if delay:
+            await asyncio.sleep(delay.total_seconds())
+
+    @asynccontextmanager
+    async def _observed(self, request: AttemptRequest) -> AsyncGenerator[None]:
+        """Report the body's outcome in a span, and to the listener."""
+        await self._notify(request, "started")
+        span = start_attempt_span(request.operation.value, request.tool.name, request.call)
+        phase: Phase = "done"
+        try:
+            with as_current(span):
+                yield
+        except StillPending:
+            raise
+        except BaseException as error:
+            phase = "refused" if isinstance(error, ToolRefused) else "failed"
+            mark_failed(span, ToolRefused.__name__ if phase == "refused" else type(error).__name__)
+            raise
+        finally:
+            span.end()
+            await self._notify(request, phase)
+
+    async def _notify(self, request: AttemptRequest, phase: Phase) -> None:
+        if self.listener and request.call and request.operation in {Operation.CALL, Operation.UNDO}:
+            await self.listener(request.call, phase)
