@@ -42,7 +42,7 @@ from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Frozen
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention

@@ -84,7 +84,7 @@ async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: DemoEnv, e
     )
     undone = [span.attributes or {} for span in spans if span.name.startswith("undo ")]
     assert [one["countermand.step.no"] for one in undone] == [5, 4, 3, 2]
-    assert all(one["countermand.undo"] for one in undone)
+    assert all(one["countermand.operation"] == "undo" for one in undone)
     assert "ada@example.com" not in "".join(span.to_json() for span in spans)
 
 

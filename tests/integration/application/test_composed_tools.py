@@ -1,0 +1,146 @@
+# The parameters of an undo's lambda have no types.
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""Declared tools as parts of other tools: as their undo, their probe, or their code."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import ToolException, tool
+
+from countermand import Countermand, Failed, SagaRolledBack, SagaState, compensable, read_only
+from tests.support.own_graphs import Desk
+
+
+def raise_refusal() -> object:
+    raise ToolException("That slot is taken.")
+
+
+REFUSALS: dict[str, Callable[[], object]] = {
+    "text": lambda: "That slot is taken.",
+    "handled exception": raise_refusal,
+    "message": lambda: ToolMessage("That slot is taken.", tool_call_id="1", status="error"),
+    "failed": lambda: Failed(reason="That slot is taken."),
+}
+UNDOS: dict[str, Callable[[Any], Any]] = {
+    "tool": lambda book: book,
+    "call": lambda book: lambda who: book(who),  # noqa: PLW0108 - a function that calls the tool
+    "invoke": lambda book: lambda who: book.invoke({"who": who}),
+    "ainvoke": lambda book: lambda who: book.ainvoke({"who": who}),
+}
+
+
+class Calendar:
+    """One slot, which Ada holds. Booking it again is the undo of cancelling it."""
+
+    def __init__(self, undo_with: Callable[[Any], Any], refuse: Callable[[], object] = raise_refusal) -> None:
+        self.holder: str | None = "ada"
+
+        @tool
+        def book(who: str) -> object:
+            """Book the slot."""
+            if self.holder:
+                return refuse()
+            self.holder = who
+            return "Done."
+
+        book.handle_tool_error = book.handle_validation_error = True
+        declared = compensable(undo=lambda: None, refusals=[ToolException, lambda result: result != "Done."])(book)
+
+        @compensable(undo=undo_with(declared))
+        def cancel(who: str) -> str:
+            self.holder = None
+            return f"Cancelled for {who}."
+
+        self.cancel = cancel
+
+
+def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaState:
+    def run() -> None:
+        with sagas.transaction():
+            for call in calls:
+                call()
+            raise LookupError
+
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        run()
+    return rolled_back.value.report.state
+
+
+@pytest.mark.parametrize("undo", UNDOS)
+def test_a_declared_tool_undoes_another(sagas: Countermand, undo: str) -> None:
+    calendar = Calendar(UNDOS[undo])
+
+    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+
+    assert (calendar.holder, state) == ("ada", SagaState.COMPENSATED)
+
+
+@pytest.mark.parametrize("refusal", REFUSALS)
+@pytest.mark.parametrize("undo", UNDOS)
+def test_the_refusal_of_that_tool_fails_the_undo(sagas: Countermand, undo: str, refusal: str) -> None:
+    calendar = Calendar(UNDOS[undo], REFUSALS[refusal])
+
+    state = roll_back(sagas, lambda: calendar.cancel("ada"), lambda: setattr(calendar, "holder", "eve"))
+
+    assert (calendar.holder, state) == ("eve", SagaState.NEEDS_ATTENTION)
+
+
+def test_invalid_arguments_for_that_tool_fail_the_undo(sagas: Countermand) -> None:
+    calendar = Calendar(lambda book: lambda who: book.invoke({"name": who}))
+
+    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+
+    assert (calendar.holder, state) == (None, SagaState.NEEDS_ATTENTION)
+
+
+def test_each_call_within_an_undo_has_its_own_key_which_a_retry_repeats(sagas: Countermand) -> None:
+    postings: dict[str, int] = {}
+    faults = [ConnectionResetError()]
+
+    @compensable(undo=lambda: None)
+    def credit(amount: int, idempotency_key: str) -> None:
+        postings.setdefault(idempotency_key, amount)
+
+    def refund_in_halves(amount: int) -> None:
+        credit(amount // 2)
+        credit(amount // 2)
+        if faults:
+            raise faults.pop()
+
+    @compensable(undo=refund_in_halves)
+    def debit(amount: int, idempotency_key: str) -> None:
+        postings.setdefault(idempotency_key, -amount)
+
+    roll_back(sagas, lambda: debit(10))
+
+    assert (faults, [*postings.values()]) == ([], [-10, 5, 5])
+
+
+def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
+    seats: list[str] = []
+
+    @read_only
+    def find_seat(seat: str) -> str | None:
+        return seat if seat in seats else None
+
+    @compensable(undo=lambda seat: seats.remove(seat), probe=find_seat)  # noqa: PLW0108 - it names the argument
+    def take_seat(seat: str) -> str:
+        seats.append(seat)
+        raise TimeoutError
+
+    with sagas.transaction():
+        assert take_seat("12A") == "12A"
+
+    assert seats == ["12A"]
+
+
+def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=desk.cancel)
+    def book_flight() -> object:
+        return desk.book.func("flight")
+
+    roll_back(sagas, book_flight)
+
+    assert (desk.made, desk.cancelled) == (["flight"], [0])
