@@ -18,7 +18,7 @@ def test_a_tool_may_be_included_twice_but_not_with_a_namesake() -> None:
 
 
 def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
-    with pytest.raises(ToolDeclarationError, match="its undo 'refund_account' has the name of a tool"):
+    with pytest.raises(ToolDeclarationError, match=r"its undo 'charge\.refund_account' has the name of a tool"):
         Toolset(CHARGES["a"], replace(CHARGES["b"], name=CHARGES["a"].undo_name or "", undo_name="other"))
 
 
