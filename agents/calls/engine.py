@@ -38,7 +38,6 @@ from typing_extensions import override
 from countermand.agents.calls.admission import Admission, Meters
 from countermand.agents.calls.caller import Caller, Job
 from countermand.agents.calls.entrance import Entrance, ProcessorLoad
-from countermand.agents.calls.known_tools import HOW_TO_SHARE, KnownTools
 from countermand.agents.calls.lock_queues import LockQueues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.history.runs import closed_sagas_of
@@ -59,6 +58,7 @@ from countermand.tools.langchain.call_context import (
     captured_contexts,
 )
 from countermand.tools.langchain.saga_tool import Definition
+from countermand.tools.registry import HOW_TO_REGISTER, ToolRegistry
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -140,7 +140,7 @@ class ToolActivities:
     """The activities of an application's tools. They are dynamic, since tools are declared while the workers run.
 
     Attributes:
-        known: The tools for the calls of other processes.
+        registry: The tools for plans, and for the calls of other processes.
         handoffs: The calls that wait in this process, by the id of their request.
         used: By saga and name, the very tools that this process has called and may have to undo.
         contexts: By saga and request, the contexts of those calls.
@@ -150,7 +150,7 @@ class ToolActivities:
     """
 
     def __init__(self, given: Toolset) -> None:
-        self.known = KnownTools(given)
+        self.registry = ToolRegistry(given)
         self.handoffs: dict[str, Handoff] = {}
         self.used: dict[str, dict[str, AnyTool]] = {}
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
@@ -221,7 +221,7 @@ class ToolActivities:
         served = activities_of([tool] if tool else [], self.pipeline)
         if name not in served:
             raise ApplicationError(
-                f"this process has no tool for {name}, or several: {HOW_TO_SHARE}",
+                f"this process has no tool for {name}, or several: {HOW_TO_REGISTER}",
                 type=UNAVAILABLE,
                 # Another process may have it.
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
@@ -241,7 +241,7 @@ class ToolActivities:
 
     def tool_for(self, workflow_id: str, name: str) -> AnyTool | None:
         """The tool with which this process undoes a saga's steps: the one that it has called, or the application's."""
-        return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.known.find(name)
+        return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.registry.find(name)
 
     def _resolve(self, given: Sequence[RawValue]) -> tuple[str, AnyTool | None]:
         """The name under which this process serves the running activity, and the tool that it belongs to."""
@@ -258,6 +258,28 @@ class ToolActivities:
         # The type of any other activity is its tool's name, perhaps with a suffix such as ``.probe``.
         without_suffix = name.rpartition(".")[0]
         return name, self.tool_for(workflow_id, name) or self.tool_for(workflow_id, without_suffix)
+
+
+class EnterApplication(Interceptor):
+    """Gives the application's loop and ``undo_context`` to the activities that a worker has registered by name."""
+
+    def __init__(self, activities: ToolActivities) -> None:
+        self._activities = activities
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _EnteringApplication(next, self._activities)
+
+
+class _EnteringApplication(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, activities: ToolActivities) -> None:
+        super().__init__(inner)
+        self._activities = activities
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        self._activities.enter_application()
+        return await super().execute_activity(input)
 
 
 class KeepEvidence(Interceptor):

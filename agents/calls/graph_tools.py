@@ -4,10 +4,10 @@ The outermost graph's ``ToolNode`` says so. A subagent or a hand-written tool no
 tools of a process may have the same name. So for those, a name has an effect if any tool of that name has one. This is
 a guess, and it can only stop a run.
 
-``namesakes`` is the process's record of all declared tools by their names, including the names of earlier releases.
+``name_index`` is the process's record of all declared tools by their names, including the names of earlier releases.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 
 from langchain_core.tools import BaseTool
@@ -15,13 +15,13 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from countermand.agents.calls.arguments import parameters_of
-from countermand.agents.calls.known_tools import KnownTools
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from countermand.tools.langchain.composite import CompositeTool
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
+from countermand.tools.registry import ToolRegistry
 
 HANDOFF_DESTINATION = "__handoff_destination"
 """The entry of a tool's metadata by which ``langgraph-swarm``, ``langgraph-supervisor`` and ``handoff`` mark theirs."""
@@ -37,6 +37,25 @@ def tool_nodes_in(graph: Graph) -> Iterator[ToolNode]:
                 yield from tool_nodes_in(cast("Graph", subgraph))
 
 
+def tools_in(graph: Graph) -> dict[str, SagaTool]:
+    """The declared tools in the tool nodes of a graph and its subgraphs, except different ones that share a name."""
+    by_name: dict[str, SagaTool] = {}
+    ambiguous: set[str] = set()
+    for node in tool_nodes_in(graph):
+        for tool in _declared_among(node.tools_by_name.values()):
+            if by_name.setdefault(tool.name, tool).declaration is not tool.declaration:
+                ambiguous.add(tool.name)
+    return {name: tool for name, tool in by_name.items() if name not in ambiguous}
+
+
+def _declared_among(tools: Iterable[object]) -> Iterator[SagaTool]:
+    for tool in tools:
+        if isinstance(tool, CompositeTool):
+            yield from tool.tools
+        elif isinstance(tool, SagaTool):
+            yield tool
+
+
 def handoffs_in(graph: Graph) -> set[str]:
     """The names of a graph's tools that are marked as handoffs."""
     tools = [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
@@ -46,7 +65,7 @@ def handoffs_in(graph: Graph) -> set[str]:
 class GraphTools:
     """The tools of the outermost graph that a transaction runs."""
 
-    def __init__(self, of_application: KnownTools) -> None:
+    def __init__(self, of_application: ToolRegistry) -> None:
         self._of_application = of_application
         self._own: Mapping[str, BaseTool] = {}
         self._tool_nodes: dict[str, ToolNode] = {}
@@ -91,21 +110,20 @@ class GraphTools:
 
     def is_namesake(self, tool: AnyTool) -> bool:
         """Whether a tool's name stands for another tool, with other parameters. A subagent may have such a tool."""
-        if len(namesakes.variants(tool.name)) == 1:
-            # This saves a search of the modules.
+        if len(name_index.variants(tool.name)) == 1:
             return False
         found = self.find(tool.name)
         return found is not None and parameters_of(found) != parameters_of(tool)
 
     def is_known(self, name: str) -> bool:
         """Whether a name is that of a tool here. A model also "calls" structured responses and its client's tools."""
-        return name in self._own or namesakes.count(namesakes.current_name(name)) > 0
+        return name in self._own or name_index.is_declared(name)
 
     def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether the tool with a name is declared, or is one of Countermand's own."""
         if name in self._own and not in_subgraph:
             return DECLARED in (self._own[name].metadata or {})
-        return namesakes.count(namesakes.current_name(name)) > 0
+        return name_index.is_declared(name)
 
     def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
         """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
@@ -114,11 +132,11 @@ class GraphTools:
             if isinstance(tool, CompositeTool):
                 return [tool.placeholder]
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
-        return namesakes.variants(namesakes.current_name(name))
+        return name_index.variants(name_index.current_name(name))
 
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
         if name in self._own and not in_subgraph:
             return any(tool.effect is not Effect.READ for tool in self.declarations(name, in_subgraph=False))
         # A checkpoint may have a call from before its tool was renamed.
-        return namesakes.may_have_effect(namesakes.current_name(name))
+        return name_index.may_have_effect(name_index.current_name(name))

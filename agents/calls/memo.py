@@ -63,7 +63,7 @@ from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import CONTINUES_KEPT, DECISION, RISK, UNDECLARED, Notes, Progress, Wish
 from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 _RUNS = "runs"
 """The key of the note about the transaction's graph runs."""
@@ -233,7 +233,7 @@ class CallMemo:
             # If that saga has ended, a repeat has to get the result from there, and not from this transaction's saga.
             entry.committed_in = committed_in or finishes
         # A release may have renamed the tool, and a node that runs again must find the call under the new name.
-        entry.tool = namesakes.current_name(entry.tool)
+        entry.tool = name_index.current_name(entry.tool)
         self.entries.append(entry)
 
     def continue_kept(self, progress: Progress, saga_id: str) -> None:

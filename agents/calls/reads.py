@@ -32,7 +32,7 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
 from countermand.saga.policy.taint import Passage, passages_of, said_by_user, sources_of
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
@@ -96,7 +96,7 @@ class Reads:
             failed: Whether it is an error. An error may repeat an id, but does not return it.
             in_thread: Whether the outermost graph's messages have it, so that any later process reads it again.
         """
-        if namesakes.may_be_composite(tool.name):
+        if name_index.may_be_composite(tool.name):
             # A model has chosen this result, so it proves nothing. The results of the inner calls were noted.
             return
         with self._lock:

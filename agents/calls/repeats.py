@@ -47,7 +47,7 @@ from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.requests import Request, start_once
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 
 @dataclass
@@ -265,7 +265,7 @@ def _as_residual(step: StepReport) -> Residual:
 
 def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
     """Whether a step is a call of this tool with these arguments, also if a release has renamed the tool since."""
-    return namesakes.current_name(step.tool) == tool and step.args == args
+    return name_index.current_name(step.tool) == tool and step.args == args
 
 
 def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
@@ -305,7 +305,7 @@ class Remains:
                 tools = await tools_for(client, saga_id)
                 left = {each.key for each in saga.residuals if not _can_be_repeated(each, tools.find(each.tool))}
                 self.calls += [step for step in saga.steps if step.call.step_key in left]
-        self.tools.update(namesakes.current_name(step.tool) for step in self.calls)
+        self.tools.update(name_index.current_name(step.tool) for step in self.calls)
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""

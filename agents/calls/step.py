@@ -66,7 +66,7 @@ from countermand.saga.model.toolset import Toolset, runs_on_worker, tools_of
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.policy.ownership import returned_kinds
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from countermand.tools.langchain.saga_tool import Invocation
 
 _LONGEST_BLOCK = timedelta(hours=1)
@@ -447,7 +447,7 @@ class StepCall:
             shares_task=shares_task and answer is not None,
             waited_for_locks=stalled,
             policy=self._policy_to_send(),
-            new_names=namesakes.new_names(),
+            new_names=name_index.new_names(),
         )
 
     def _policy_to_send(self) -> Policy:

@@ -52,7 +52,7 @@ from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.requests import Request
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from countermand.tools.langchain.saga_tool import Definition
 
 T = TypeVar("T")
@@ -173,7 +173,7 @@ class Transaction:
         self.span = tracer.start_span("run")
         self.remote = self.saga(f"{RUN}{uuid.uuid4().hex}")
         self.memo = CallMemo()
-        self.graph_tools = GraphTools(engine.activities.known)
+        self.graph_tools = GraphTools(engine.activities.registry)
         self.reads = Reads(self.graph_tools)
         self.decisions = Decisions(engine)
         self.active_runs: set[object] = set()
@@ -330,8 +330,8 @@ class Transaction:
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
 
-        # A rule with a misspelled name would leave its tool unguarded. ``namesakes`` knows all tools of this process.
-        if unknown := policy.ruled_tools - namesakes.names():
+        # A rule with a misspelled name would leave its tool unguarded. ``name_index`` knows all tools of this process.
+        if unknown := policy.ruled_tools - name_index.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
 
         principal = self.apply_options()
@@ -340,11 +340,11 @@ class Transaction:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
-        self.engine.activities.known.warn_if_unknown(tool)
+        self.engine.activities.registry.note_call(tool)
 
     def is_shared(self, tool_name: str) -> bool:
         """Whether every process of this release has a tool, unlike one that a node declares while it runs."""
-        return self.graph_tools.is_own(tool_name) or self.engine.activities.known.is_shared(tool_name)
+        return self.graph_tools.is_own(tool_name) or self.engine.activities.registry.is_shared(tool_name)
 
     def _check_namesake(self, definition: Definition) -> None:
         """Raise ``ToolDeclarationError`` if the saga has used another tool of the same name, and could confuse the two.

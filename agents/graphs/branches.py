@@ -30,7 +30,6 @@ from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.known_tools import HOW_TO_SHARE
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.agents.calls.transaction import Finished, Transaction
@@ -53,6 +52,7 @@ from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.policy.limits import Expense, SessionState
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
+from countermand.tools.registry import HOW_TO_REGISTER
 
 _FIRST_PAGE = 16
 _LARGEST_PAGE = 128
@@ -328,7 +328,7 @@ class Fork:
             if engine.activities.tool_for(saga.id, step.tool) is None:
                 raise CountermandError(
                     f"the fork can't undo {step.tool} of saga {saga.id}, as this process has no tool of that name, or "
-                    f"several: {HOW_TO_SHARE}"
+                    f"several: {HOW_TO_REGISTER}"
                 )
 
     async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:

@@ -34,7 +34,7 @@ from countermand.agents.calls.unfinished import Agent, Stop
 from countermand.agents.models.answers import why_incomplete
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 
 @dataclass
@@ -346,7 +346,7 @@ class Endings:
             return
         self._memo.add_blocked(
             (*graph.parent, Level(graph.name, step, "blocked")),
-            namesakes.current_name(call["name"]),
+            name_index.current_name(call["name"]),
             self._arguments(call, graph),
             call_id=call["id"] or "",
             refusal=masked(f"{call['name']}: {why}"),

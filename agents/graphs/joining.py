@@ -51,7 +51,7 @@ from countermand.saga.model.ids import RUN
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 _REMEMBERED_ANSWERS = 10
 """For how many of a run's last pauses a late answer is compared with the first. An older one is rejected."""
@@ -471,7 +471,7 @@ class Joining:
         """Keep the run from repeating an effect that a fork or an unfinished rollback has left in place."""
         transaction = self._transaction
         # Any call of these tools needs an approval.
-        transaction.remains.tools.update(map(namesakes.current_name, stamp.asks))
+        transaction.remains.tools.update(map(name_index.current_name, stamp.asks))
         # The effects of the saga that this run finishes are its own.
         unresolved = set(stamp.unresolved) - {stamp.finishes}
         if unresolved:

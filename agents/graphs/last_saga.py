@@ -50,7 +50,7 @@ from countermand.saga.recovery.residuals import awaits_decision
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.requests import next_attempt
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from countermand.tools.langchain.saga_tool import error_in
 
 _NEW_INPUT = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
@@ -308,7 +308,7 @@ async def _go_forward(transaction: Transaction, origin: Origin, progress: Progre
 
     transaction.remote = rest
     transaction.earlier = transaction.earlier.merged(ended.session)
-    transaction.carried = ended.carried.renamed(namesakes.new_names())
+    transaction.carried = ended.carried.renamed(name_index.new_names())
     transaction.memo.load(progress, finishes=stamp.saga)
     transaction.continue_for(progress.principal)
     return stamp.model_copy(update={"unresolved": without_repeats(*stamp.unresolved, stamp.saga)})

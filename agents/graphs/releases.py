@@ -22,7 +22,7 @@ from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.repeats import Remains
 from countermand.agents.graphs.threads import Thread
 from countermand.saga.model.errors import IncompatibleRelease
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 
 async def check_release(thread: Thread, at: RunnableConfig, memo: CallMemo, tools: GraphTools, caller: Caller) -> None:
@@ -80,5 +80,5 @@ def _changed_parameters(call: Entry, tools: GraphTools) -> list[str]:
     if own_tool and (changed := changed_parameters(call.parameters, own_tool)):
         return changed
     # The call's tool is one of these, so it has changed if they all differ.
-    by_tool = [changed_parameters(call.parameters, tool) for tool in namesakes.variants(call.tool)]
+    by_tool = [changed_parameters(call.parameters, tool) for tool in name_index.variants(call.tool)]
     return min(by_tool, key=len, default=list[str]())

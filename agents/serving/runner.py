@@ -57,7 +57,7 @@ from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.values import well_formed
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 
 class GraphRunner:
@@ -247,7 +247,7 @@ class _Run:
         """Begin the transaction of this run, and attach it to the turn's saga, which exists already."""
         wrapping = self._runner.wrapping
         # An earlier release may have begun the turn, so its policy may name tools that have been renamed since.
-        policy = self._turn.graph.policy.renamed(namesakes.new_names())
+        policy = self._turn.graph.policy.renamed(name_index.new_names())
         if wrapping.options.policy and not self._turn.graph.replaces_policy:
             policy = policy.extended(wrapping.options.policy)
         options = replace(wrapping.options, policy=policy, dry_run=self._turn.dry_run)

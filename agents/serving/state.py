@@ -13,7 +13,7 @@ from langgraph.graph.state import CompiledStateGraph
 from pydantic_core import to_jsonable_python
 from typing_extensions import is_typeddict
 
-from countermand.agents.calls.known_tools import tools_in
+from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.options import NESTING, Nesting, TransactionOptions
 from countermand.agents.calls.transaction import Begin

@@ -13,7 +13,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 
 
 def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
@@ -66,7 +66,7 @@ def _plain_question(value: JsonValue) -> Question:
 
 def _question_about(tool_name: str, args: JsonObject) -> Question:
     """Describe a call for the inbox. Its undo is shown as unknown, unless the name identifies one declared tool."""
-    declared = namesakes.variants(tool_name)
+    declared = name_index.variants(tool_name)
     if len(declared) == 1:
         return Question(tool=describe(declared[0]), args=args)
     # A description must have an effect and its functions, so these are placeholders.

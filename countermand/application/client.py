@@ -21,6 +21,7 @@ from countermand._env_file import load_env_file
 from countermand.agents.calls.approvals import ApprovalForm
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.agents.calls.engine import ToolActivities
+from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.options import (
     Check,
@@ -34,7 +35,7 @@ from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.repeats import latest_report, report_of_run
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.threads import Thread
-from countermand.agents.graphs.wrap import GraphT, RunResult, Wrapping, wrap
+from countermand.agents.graphs.wrap import GraphT, RunResult, Wrapping, wrap, wrapping_of
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
@@ -73,7 +74,8 @@ class Countermand:
     Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
-        tools: Toolsets to serve. Tools at the top level of a module need not be listed; see also ``add``.
+        tools: The tools and toolsets to register, so that any process can undo their calls, and plans can call them.
+            ``wrap`` registers the module-level tools in a graph's tool nodes itself. See also ``add``.
         name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
             it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
             same working folder, and the same values in variables like ``DATABASE_URL``. Set it in production.
@@ -111,8 +113,10 @@ class Countermand:
         self.settings = settings or Settings()
         self.activities = ToolActivities(Toolset(*tools))
         self.activities.listed = tuple(undo_context)
-        # ``recorded`` finds the undos of tools that were not given here.
-        self.tools = Toolset(*tools, Toolset(recorded=self.activities.find))
+        # ``recorded`` also finds a request's own tool, but only for the saga that has called it.
+        self.tools = Toolset(
+            *tools, recorded=self.activities.find, registered=self.activities.registry.registered_later
+        )
         self._given_tools = tools
         self._lease = lease
         self._resume_within = resume_within
@@ -129,10 +133,10 @@ class Countermand:
         return task_queue_of(self._name or default_name(self, self.settings), self.settings)
 
     def add(self, *tools: Declared | Toolset) -> None:
-        """Let this process undo other processes' calls of tools that no module holds at its top level.
+        """Register tools, as the constructor does: any process can then undo their calls, and plans can call them.
 
         Call it when each process starts, as in the lifespan that loads the tools of an MCP server. Never add a tool
-        that holds one user's account: it would undo the calls of all users. Plans can't call an added tool.
+        that holds one user's account: it would undo the calls of all users.
 
         Args:
             tools: Declared tools, or toolsets. After ``close``, they may replace those that were added before.
@@ -144,7 +148,7 @@ class Countermand:
 
             sagas.add(book_flight)
         """
-        self.activities.known.add(Toolset(*tools))
+        self.activities.registry.add(Toolset(*tools))
 
     def wrap(
         self,
@@ -232,7 +236,10 @@ class Countermand:
             budgets=None if budgets == ModelBudgets() else budgets,
             may_end_early=may_end_early,
         )
-        return wrap(graph, Wrapping(self, self._begin, options, lambda: self._running_engine().entrance))
+        wrapped = wrap(graph, Wrapping(self, self._begin, options, lambda: self._running_engine().entrance))
+        if wrapping_of(wrapped):  # A test's mock has no tools.
+            self.activities.registry.discover(tools_in(wrapped).values())
+        return wrapped
 
     @overload
     def report(self, saga_id: str, /) -> SagaReport: ...
@@ -361,6 +368,7 @@ class Countermand:
         from countermand.agents.serving.state import servable
 
         chat_graph = servable(graph, self._begin)
+        self.activities.registry.discover(tools_in(graph).values())
         served = self.describe(graph, name=name, policy=policy)
         engine = self._running_engine()
         hosted = HostedGraph(chat_graph, self._begin, self.graph_loop)
@@ -378,7 +386,9 @@ class Countermand:
         from countermand.agents.serving.state import describe_graph
         from countermand.tools.builtin.toolset import BUILTIN
 
-        served = describe_graph(graph, checked_id("name", name), self._lease, {*BUILTIN, *self.tools})
+        served = describe_graph(
+            graph, checked_id("name", name), self._lease, {*BUILTIN, *self.activities.registry.given}
+        )
         if policy is not None:
             served = served.model_copy(update={"policy": policy, "replaces_policy": True})
         return served.model_copy(update={"task_queue": self.task_queue})
@@ -601,7 +611,7 @@ class Countermand:
 
         Interrupted runs stay open, and other workers continue the turns of a served graph.
         """
-        self.activities.known.allow_replacements()
+        self.activities.registry.allow_replacements()
         if (engine := self._engine) is not None:
             engine.owners.discard(self)
             if not engine.owners:
@@ -675,7 +685,7 @@ class Countermand:
                 return engine
 
         key = (self.task_queue, self.settings, self.role)
-        parts = (*self._given_tools, *self.activities.known.added.values(), *self.interceptors)
+        parts = (*self._given_tools, *self.activities.registry.added.values(), *self.interceptors)
         given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
         start = partial(ApplicationEngine, *given, is_named=self._name is not None, role=self.role)
         engine = _engines.acquire(self, key, parts, start)
@@ -683,6 +693,8 @@ class Countermand:
 
         # The engine may be from an earlier run of a Streamlit script. Keep its tools, but use our ``undo_context``.
         engine.activities.listed = self.activities.listed
+        if engine.activities is not self.activities:
+            engine.activities.registry.merge(self.activities.registry)
         self.activities = engine.activities
         self.tools = engine.tools
         return engine

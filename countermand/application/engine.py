@@ -29,7 +29,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
-from countermand.agents.calls.engine import Engine, ToolActivities
+from countermand.agents.calls.engine import Engine, EnterApplication, ToolActivities
 from countermand.agents.calls.transaction import logger
 from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of, stand_by
@@ -139,7 +139,7 @@ class ApplicationEngine(Engine):
             # One dynamic activity, which runs the undos and probes of any tool that a history names.
             activities=[activities.recorded],
             pipeline=activities.pipeline,
-            interceptors=interceptors,
+            interceptors=[EnterApplication(activities), *interceptors],
             build_id=build_id,
         )
         # The queue of the settings is not part of the application's version: other applications serve it too.

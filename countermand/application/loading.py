@@ -21,14 +21,13 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
-from countermand.agents.calls.known_tools import tools_in
+from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.names import LONGEST_ID, module_at, name_after, task_queue_of
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.loading import import_named
 
@@ -90,20 +89,8 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
     sagas = _application_of(graph, module)
     if is_factory:
         sagas.graph_loop = _loop_of_factories()
-    was_built_here = graph is not imported
-    if was_built_here:
-        _add_tools(sagas, graph)
+    sagas.activities.registry.discover(tools_in(graph).values(), at_startup=True)
     return sagas, graph, name
-
-
-def _add_tools(sagas: Countermand, graph: ChatGraph) -> None:
-    """Let the application undo the calls of a graph that was built here, whose tools no module may hold.
-
-    That is safe, because the graph is built for no request, so its tools belong to no user.
-    """
-    new = [tool for tool in tools_in(graph).values() if sagas.activities.known.find(tool.name) is None]
-    # ``add`` refuses a tool that needs the connections of its toolset's lifespan.
-    sagas.add(*(tool for tool in new if not has_lifespan(tool)))
 
 
 @cache

@@ -9,8 +9,11 @@ import re
 import sys
 import sysconfig
 import tomllib
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
+from typing import Any, cast
 
 from langgraph.pregel import Pregel
 
@@ -18,9 +21,9 @@ from countermand._files import make_private_folder
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
-from countermand.tools.top_level import holders_of
 
 LONGEST_ID = 64
+_LONGEST_LIST = 1_000
 
 
 def checked_id(argument: str, value: str) -> str:
@@ -68,12 +71,33 @@ def module_at(file: Path) -> tuple[Path, str]:
 
 
 def _file_that_holds(application: object) -> Path | None:
-    """The file of the first module that has the application in a variable, or a graph that it has wrapped."""
-    for holder in holders_of(type(application), Pregel):
-        wrappers = [wrapping.application for wrapping in map(wrapping_of, holder.values) if wrapping]
-        if holder.file and any(value is application for value in (*holder.values, *wrappers)):
-            return Path(holder.file)
+    """The file of the first module that has the application in a variable, or a graph that it has wrapped.
+
+    Stored sagas have the name that follows from this, so it must not change. The constructor's caller would not do:
+    that may be a factory in another module.
+    """
+    # A module comes before those that import from it: Python moves it to the end when its import completes.
+    modules = cast("dict[str, object]", sys.modules.copy())
+    for name in sorted(modules, key=lambda name: name in {"__main__", "__mp_main__"}):
+        if name.partition(".")[0] in sys.stdlib_module_names or not issubclass(type(modules[name]), ModuleType):
+            continue
+        # ``vars(module)`` would make a lazy module load itself.
+        variables = vars(ModuleType)["__dict__"].__get__(modules[name]).copy()
+        if variables.get("__file__") and _is_among(application, variables.values()):
+            return Path(variables["__file__"])
     return None
+
+
+def _is_among(application: object, variables: Iterable[Any]) -> bool:
+    """Whether the application or one of its graphs is among these values, or in a short list or tuple among them."""
+    for variable in variables:
+        is_short_list = type(variable) in (list, tuple) and len(variable) <= _LONGEST_LIST
+        for value in variable if is_short_list else (variable,):
+            # Not ``isinstance``, which would wake a proxy.
+            wrapping = wrapping_of(value) if type.__subclasscheck__(Pregel, type(value)) else None
+            if value is application or (wrapping and wrapping.application is application):
+                return True
+    return False
 
 
 def _main_script() -> Path | None:

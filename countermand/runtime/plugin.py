@@ -37,7 +37,6 @@ from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.requests import StoredData
 from countermand.saga.locks.service import LockService, LocksWorkflow
-from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
 from countermand.saga.pipeline.pipeline import Pipeline
@@ -54,7 +53,7 @@ from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
-from countermand.tools.top_level import holders_of
+from countermand.tools.registry import is_module_level
 
 _PASSED_THROUGH = (
     "countermand",
@@ -214,10 +213,8 @@ class CountermandPlugin(SimplePlugin):
                 "a worker takes the plugin from its client"
             )
 
-        # Look before the base class adds our own workflows. Another plugin may add workflows too.
-        has_other_workflows = bool(config.get("workflows") or on_worker) or len(on_client) > 1
         config = super().configure_worker(config)
-        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"), has_other_workflows)
+        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"))
 
         deployment = config.get("deployment_config")
         if deployment and deployment.use_worker_versioning:
@@ -230,22 +227,17 @@ class CountermandPlugin(SimplePlugin):
 
     @override
     def configure_replayer(self, config: ReplayerConfig) -> ReplayerConfig:
-        has_other_workflows = bool(config.get("workflows")) or len(config.get("plugins", ())) > 1
         config = super().configure_replayer(config)
-        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"), has_other_workflows)
+        config["workflow_runner"] = self._share_tool_modules(config.get("workflow_runner"))
         return config
 
-    def _share_tool_modules(self, runner: WorkflowRunner | None, has_other_workflows: bool) -> WorkflowRunner:
-        """Pass the modules of the tools' argument and result models through the sandbox.
-
-        A user's workflow also imports the modules that create the tools. Finding those takes a tenth of a second in a
-        large process, so it is skipped for a worker that has only our workflows.
-        """
+    def _share_tool_modules(self, runner: WorkflowRunner | None) -> WorkflowRunner:
+        """Pass the modules that declare the tools, and those of their models, through the sandbox."""
         modules: set[str] = set()
         for tool in self._tools.values():
             modules.update((tool.args.__module__, tool.result.__module__))
-        if has_other_workflows:
-            modules |= _modules_that_create(self._tools)
+            if is_module_level(tool):
+                modules.add(str(tool.site.variables.get("__name__")))
         return _pass_through([name_in_sandbox(module) for module in modules], runner)
 
     @override
@@ -276,26 +268,3 @@ def _pass_through(modules: Sequence[str], runner: WorkflowRunner | None) -> Work
     if runner is None:
         raise ValueError("the worker passed no workflow runner to CountermandPlugin")
     return runner
-
-
-def _modules_that_create(tools: Toolset) -> set[str]:
-    """Return the first loaded module that has each tool in a global variable, alone or in a toolset.
-
-    Later modules have only imported the tool. They may define workflows, which must stay in the sandbox.
-    """
-    not_found_yet = {id(tool) for tool in tools.values()}
-    kinds: set[type[Declared | Toolset]] = {Toolset, Tool, *map(type, tools.declared)}
-
-    modules: set[str] = set()
-    for module in holders_of(*kinds):
-        in_module: set[int] = set()
-        for value in module.values:
-            if isinstance(value, Toolset):
-                in_module.update(id(tool) for tool in value.values())
-            else:
-                in_module.add(id(value.declaration))
-
-        if in_module & not_found_yet:
-            modules.add(module.name)
-            not_found_yet -= in_module
-    return modules

@@ -43,7 +43,7 @@ _FIXES = {
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
     "erases": "{}: its undo erases a person's change: declare it restorable, or pass a read= that shows this change",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
-    "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or pass it to sagas.add()",
+    "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
     Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",

@@ -374,7 +374,7 @@ class FaultInjector(ToolInterceptor):
         activities = self._activities()
         activities.drop_saga(saga_id)
         to_undo = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
-        self.unknown_elsewhere = [name for name in to_undo if activities.known.find(name) is None]
+        self.unknown_elsewhere = [name for name in to_undo if activities.registry.is_missing_elsewhere(name)]
         if self.unknown_elsewhere:
             # The gap is found. Without these tools, the rollback could not finish.
             self.restore_tools()

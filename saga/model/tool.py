@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeAlias
 from pydantic import BaseModel
 from typing_extensions import TypeVar, override
 
+from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
@@ -67,6 +68,7 @@ class Tool(Generic[ArgsT, ResultT]):
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
+        site: Where it was declared.
     """
 
     name: str
@@ -101,6 +103,7 @@ class Tool(Generic[ArgsT, ResultT]):
     owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
     needs_worker: bool = field(default=True, repr=False)
     dynamic: bool = False
+    site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Reject a secret that would be kept in history, and ``money`` without a field for it."""

@@ -41,13 +41,14 @@ def runs_on_worker(tool: AnyTool) -> bool:
 
 
 class Toolset(Mapping[str, AnyTool]):
-    """An immutable set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
+    """A set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
 
     Args:
         members: Tools, and other toolsets to include. An option that is not given here comes from those toolsets.
         lifespan: Opens and closes what the tools need, such as a connection pool. Workers run inside it, and so do
             the commands that call tools directly. The tools see the context variables that it sets.
         recorded: Finds further tools that histories name. Their steps can be undone, but no workflow can call them.
+        registered: Returns the tools that an application has registered since; they are members too.
         graph: The wrapped graph that answers unless a command names another, as ``module:attribute``. Every worker
             that loads the toolset serves it, and imports it for its first turn.
         batch_record: The fields of a batch's line; without one, lines are free text.
@@ -70,6 +71,7 @@ class Toolset(Mapping[str, AnyTool]):
         *members: "Declared | Toolset",
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], AnyTool | None] | None = None,
+        registered: Callable[[], Mapping[str, Declared]] | None = None,
         graph: str | None = None,
         batch_record: type[BatchRecord] | None = None,
         models: Models | None = None,
@@ -84,6 +86,7 @@ class Toolset(Mapping[str, AnyTool]):
         self.examples: tuple[str, ...] = examples
         self._simulator: Callable[[Collection[str], str], Simulator | None] | None = simulator
         self._finders = [recorded] if recorded else []
+        self._registries = [registered] if registered else []
         self._tools: dict[str, AnyTool] = {}
         self._declared: dict[str, Declared] = {}
         self._lifespans: list[Lifespan] = []
@@ -91,9 +94,9 @@ class Toolset(Mapping[str, AnyTool]):
             self._add(member)
         if lifespan is not None:
             self._lifespans.append(lifespan)
-            _with_lifespan.update({id(tool): tool for tool in self.values()})
+            _with_lifespan.update({id(tool): tool for tool in self._tools.values()})
         self._renamed = _by_former_name(self._tools)
-        for tool in self.values():
+        for tool in self._tools.values():
             # The names of tools and of undos are both activity types, so this undo would run the other tool.
             if tool.undo_name in self._tools:
                 raise ToolDeclarationError(
@@ -119,7 +122,8 @@ class Toolset(Mapping[str, AnyTool]):
         """Add another toolset's tools and models, and take from it the options that this one does not have yet."""
         self._lifespans += other._lifespans  # noqa: SLF001 - of the same class
         self._finders += other._finders  # noqa: SLF001
-        for declared in other.declared:
+        self._registries += other._registries  # noqa: SLF001
+        for declared in other._declared.values():  # noqa: SLF001
             self._add(declared)
 
         for name, model in other.models.items():
@@ -150,12 +154,19 @@ class Toolset(Mapping[str, AnyTool]):
     @property
     def declared(self) -> list[Any]:
         """The tools as they were given, for a graph: ``create_agent(model, TOOLS.declared)``."""
-        return list(self._declared.values())
+        return list(self._members().values())
+
+    def _members(self) -> dict[str, Declared]:
+        members = dict(self._declared)
+        for registered in self._registries:
+            for name, declared in registered().items():
+                members.setdefault(name, declared)
+        return members
 
     @property
     def with_former_names(self) -> list[AnyTool]:
-        """The tools, and a copy of each renamed one for every former name. A worker has activities for all of them."""
-        return [*self.values(), *self._renamed.values()]
+        """The given tools, and a copy for each former name. A worker registers activities for all of them."""
+        return [*self._tools.values(), *self._renamed.values()]
 
     def named(self, name: str) -> AnyTool:
         """Return the tool with this name, which may be one that only ``recorded`` finds.
@@ -188,15 +199,15 @@ class Toolset(Mapping[str, AnyTool]):
 
     @override
     def __getitem__(self, name: str) -> AnyTool:
-        return self._tools[name]
+        return self._tools.get(name) or self._members()[name].declaration
 
     @override
     def __iter__(self) -> Iterator[str]:
-        return iter(self._tools)
+        return iter(self._members())
 
     @override
     def __len__(self) -> int:
-        return len(self._tools)
+        return len(self._members())
 
 
 def _is_import_name(value: object) -> bool:
@@ -258,6 +269,8 @@ def why_not_served(tool: AnyTool) -> str | None:
     if tool.dynamic or any(tool is served for served in served_tools().with_former_names):
         return None
     served = served_tools().get(tool.name)
+    if served is tool:
+        return None
     if served is None:
         return f"the worker does not serve the tool {tool.name!r}: add it to the Toolset of its CountermandPlugin"
     return (

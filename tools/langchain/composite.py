@@ -22,7 +22,7 @@ from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from countermand.tools.langchain.internals import WrappingTool, parse, start
 from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
 
@@ -54,7 +54,7 @@ class CompositeTool(WrappingTool):
         effect = Effect.COMPENSABLE.value
         described = DescribedTool(options={"name": tool.name, "effect": effect}, functions=("undo",), undo="")
         placeholder = described.as_tool()
-        namesakes.note(placeholder, is_composite=True)
+        name_index.note(placeholder, is_composite=True)
 
         fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
         fields["metadata"] = {**(tool.metadata or {}), DECLARED: effect}

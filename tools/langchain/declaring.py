@@ -29,9 +29,9 @@ from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
+from countermand.tools import name_index
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function, UnknownParameter, arguments_of, call_function, hints_of
-from countermand.tools.langchain import namesakes
 from countermand.tools.langchain.call_context import on_application_loop, with_call_context
 from countermand.tools.langchain.internals import check_supported, code_of, injected_names, is_async, parse
 from countermand.tools.langchain.json_schema import args_model
@@ -184,7 +184,7 @@ def _any_takes(callbacks: list[Function], parameter: str) -> bool:
 
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     """Create a ``SagaTool`` with the name, the schema and all other settings of ``tool``."""
-    namesakes.note(definition.tool)
+    name_index.note(definition.tool)
     fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
     fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
     declared = SagaTool(**fields, wrapped=tool, definition=definition)

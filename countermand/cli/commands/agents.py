@@ -8,7 +8,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from rich.table import Table
 
-from countermand.agents.calls.known_tools import tools_in
+from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.graphs.wrap import wrapping_of
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
@@ -41,7 +41,7 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
         budgets = wrapping.options.budgets or budgets
 
     names = _tools_by_agent(chosen)
-    declared = tools_in(chosen)
+    declared = {name: tool.declaration for name, tool in tools_in(chosen).items()}
     guarantees = {name: guarantee_of(declared[name]) for name in sorted(declared)}
     warnings = [
         *_missing_limits(names, declared, policy.limits),

@@ -173,7 +173,7 @@ async def reconcile(
         sagas = choose_application(settings.graph).sagas if settings.graph else None
         # A repair runs undos, and only the workers on the queue of the graph's application have those of the graph.
         queue = sagas.task_queue if sagas else settings.task_queue
-        tools_of_graph = sagas.activities.known.all() if sagas else ()
+        tools_of_graph = sagas.tools.values() if sagas else ()
         reconciliation = await compare(client, own_queues(settings), tools_of_graph)
         repairs = None
         if with_repair:

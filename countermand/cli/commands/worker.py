@@ -85,8 +85,7 @@ async def worker(
     log_to_stderr()
     if chosen and not undoable:
         logging.getLogger("countermand").warning(
-            "this worker can undo nothing, because %s has no tool with an undo: import your tools at the top level "
-            "of its module",
+            "this worker can undo nothing, because %s has no tool with an undo: pass your tools to Countermand(...)",
             chosen,
         )
     sagas.task_queue = task_queue or sagas.task_queue
@@ -127,7 +126,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
 
 def _tools_with_undo(sagas: Countermand) -> list[str]:
     """The names of the tools whose calls this process can undo, without Countermand's own."""
-    return sorted(tool.name for tool in sagas.activities.known.all() if tool.undo and tool.name != RESERVE_LIMIT)
+    return sorted(tool.name for tool in sagas.tools.values() if tool.undo and tool.name != RESERVE_LIMIT)
 
 
 async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, undoable: list[str], *, as_json: bool) -> None:

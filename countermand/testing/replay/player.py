@@ -9,7 +9,7 @@ tool knows nothing of Countermand, so its code is replaced for the time of the r
 import inspect
 import json
 import threading
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from difflib import unified_diff
@@ -40,7 +40,6 @@ from countermand.testing.replacements import Replacements
 from countermand.testing.replay.bundle import Bundle, BundledStep
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool
-from countermand.tools.top_level import holders_of
 
 _HAS_STAND_IN = "countermand_stand_in"
 """Marks a tool's metadata while the bundle answers for that tool. Callbacks get the metadata, but not the tool."""
@@ -192,7 +191,7 @@ class Player(Recorder):
             self._fail(name, self._undeclared[run_id].args)
         self.unreachable = self.unreachable or (
             f"{name} was not called: the bundle can't answer for an undeclared tool that is neither in a ToolNode nor "
-            "at the top level of a module. Pass the tool in tools=[...], or let it run with real= or --real"
+            "in the module of a node. Pass the tool in tools=[...], or let it run with real= or --real"
         )
         raise NotRecorded(self.unreachable)
 
@@ -201,13 +200,11 @@ class Player(Recorder):
         """Make the undeclared tools return their recorded results, for the duration of a block.
 
         LangChain has no hook that answers for a tool, so each tool object gets a stand-in for its code. These objects
-        are the ``given`` ones, those in the graph's tool nodes, and those at the top level of a module.
+        are the ``given`` ones, those in the graph's tool nodes, and those in the modules of its nodes.
         """
-        holders = holders_of(*cast("tuple[type[object], ...]", (BaseTool, ToolNode, Pregel)))
-        top_level = [value for holder in holders for value in holder.values]
         recorded_names = self._bundle.tools
         with ExitStack() as stack:
-            for tool in _undeclared_tools_in([*given, graph, *top_level]):
+            for tool in _undeclared_tools_in([*given, graph, *_variables_around(graph)]):
                 metadata = tool.metadata or {}
                 is_answered = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
                 # A tool may be found twice, in the graph and in its module, and gets only one stand-in.
@@ -284,6 +281,22 @@ class Player(Recorder):
             return None
         expected = candidates[0]
         return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
+
+
+def _variables_around(graph: Graph) -> Iterator[object]:
+    """Yield the tools and graphs in the modules that define a graph's nodes and tools, whose code may call them."""
+    tools = [getattr(tool, "wrapped", tool) for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
+    runnables = [*tools, *(node.bound for node in graph.nodes.values())]
+    functions = [getattr(runnable, name, None) for runnable in runnables for name in ("func", "afunc", "coroutine")]
+    for function in filter(None, functions):
+        variables: dict[str, Any] = getattr(inspect.unwrap(function), "__globals__", {})
+        for variable in variables.copy().values():
+            values: Sequence[object] = variable if type(variable) in (list, tuple) else [variable]
+            # Not ``isinstance``, which would wake a proxy.
+            yield from (value for value in values if issubclass(type(value), BaseTool | ToolNode | Pregel))
+    for _, subgraph in graph.get_subgraphs():
+        if isinstance(subgraph, Pregel):
+            yield from _variables_around(cast("Graph", subgraph))
 
 
 def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:

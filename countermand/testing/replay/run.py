@@ -56,8 +56,8 @@ def replay_bundle(
         path: A bundle from ``countermand replay record``.
         ending: The state that the saga must reach, if not the recorded one. It must still make the recorded calls.
         real: The names of the tools that really run, or patterns such as ``*``. All others answer from the bundle.
-        tools: Undeclared tools for which the bundle answers, if they are neither in a ``ToolNode`` nor at the top level
-            of a module. The call of such a tool fails the test, before the tool runs, unless it is here or in ``real``.
+        tools: Undeclared tools for which the bundle answers, if they are neither in a ``ToolNode`` nor in the module
+            of a node. The call of such a tool fails the test, before the tool runs, unless it is here or in ``real``.
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
         fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since

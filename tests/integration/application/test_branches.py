@@ -290,7 +290,7 @@ def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk)
     agent = sagas.wrap(graph, on_fork="undo")
     agent.invoke(GO, THREAD)
     *_, first = agent.get_state_history(THREAD)
-    with pytest.raises(CountermandError, match="declare it at the top level"):
+    with pytest.raises(CountermandError, match="pass it to Countermand"):
         agent.invoke(GO, first.config)
     assert desk.made == desk.booked == ["Rome"]
 

@@ -36,7 +36,7 @@ from countermand.agents.conversation.state import Say
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
-from countermand.tools.langchain import namesakes
+from countermand.tools import name_index
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
@@ -73,7 +73,7 @@ class Shop:
 
     def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True) -> Any:
         # A new process would not know the old tool.
-        del namesakes._names[self.old]  # pyright: ignore[reportPrivateUsage]
+        del name_index._names[self.old]  # pyright: ignore[reportPrivateUsage]
         tool = self.payment_tool(self.new, formerly=(self.old,) if is_renamed else ())
         agent = create_agent(says(*answers, "Done."), [self.desk.book, tool], checkpointer=self.saver)
         return self.sagas.wrap(agent, policy=policy)
@@ -153,8 +153,8 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
             tool.invoke(dict.fromkeys(tool.args, "fare"))
             interrupt("Anything else?")
 
-        del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
-        namesakes.note(tool.declaration)
+        del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        name_index.note(tool.declaration)
         graph = (
             StateGraph(MessagesState)
             .add_node("pay_and_ask", RunnableLambda(pay_and_ask))
@@ -186,7 +186,7 @@ def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Sho
     first = release(shop.payment_tool(shop.old))
     first.invoke(GO, THREAD)
     before_payment = next(state.config for state in first.get_state_history(THREAD) if state.next == ("pay",))
-    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
 
     release(shop.payment_tool(shop.new, formerly=(shop.old,))).invoke(None, before_payment)
 
@@ -196,7 +196,7 @@ def test_a_replay_finds_the_calls_that_were_made_under_the_former_name(shop: Sho
 def test_a_repeated_block_finds_the_calls_that_were_made_under_the_former_name(shop: Shop) -> None:
     with shop.sagas.transaction(idempotency_key=shop.old):
         shop.payment_tool(shop.old).invoke({"what": "fare"})
-    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
 
     with shop.sagas.transaction(idempotency_key=shop.old):
         assert shop.payment_tool(shop.new, formerly=(shop.old,)).invoke({"what": "fare"}) == "fare"
@@ -218,7 +218,7 @@ def test_a_call_that_was_not_undone_is_not_made_again_under_the_new_name(shop: S
 
     with pytest.raises(SagaRolledBack):
         release(shop.old).invoke(GO, THREAD)
-    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
 
     with suppress(SagaRolledBack):
         release(shop.new, formerly=(shop.old,)).invoke(GO, THREAD)
@@ -238,7 +238,7 @@ def priced_payment(shop: Shop, price: object) -> BaseTool:
         shop.paid.append(f"refund {result}")
 
     pay.__name__ = shop.old
-    namesakes._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
+    name_index._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]
     tool: Any = compensable(undo=refund)(pay)
     return tool
 
@@ -309,7 +309,7 @@ def test_another_tool_with_the_old_parameters_does_not_let_a_changed_one_pass(sh
     release(unchanged).invoke(GO, THREAD)
     changed = priced_payment(shop, 200)
     # Another agent of the process still has the tool as it was.
-    namesakes.note(unchanged.declaration)
+    name_index.note(unchanged.declaration)
 
     with pytest.raises(IncompatibleRelease, match="cents"):
         release(changed).invoke(Command(resume="Yes."), THREAD)
@@ -344,7 +344,7 @@ def test_a_regenerated_answer_asks_before_it_may_repeat_a_call_of_a_changed_tool
     if change == "default":
         second = release(priced_payment(shop, 200), what="fare", cents=100)
     else:
-        del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+        del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
         second = release(shop.payment_tool(shop.new), what="fare")
 
     assert "__interrupt__" in second.invoke(None, before_answer)
@@ -357,7 +357,7 @@ def test_a_message_for_an_open_saga_is_held_by_a_release_that_lacks_its_tool(sho
         return shop.sagas.wrap(agent, keep_open=timedelta(minutes=1))
 
     release(shop.old).invoke(GO, THREAD)
-    del namesakes._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
 
     with pytest.raises(IncompatibleRelease, match=shop.old):
         release(shop.new).invoke(GO, THREAD)

@@ -3,6 +3,7 @@
 A model's message and a policy's rule have only a tool's name, and a subagent or a hand-written tool node does not show
 its tools. A decorator does not know its application either, so this record belongs to the process. It holds the tools
 weakly, since some are made for one request. Read their options here, but never run them: they may be another user's.
+The tools that an application may run are in its ``ToolRegistry``.
 """
 
 import threading
@@ -20,13 +21,11 @@ class _Name:
     """What was declared under one name.
 
     Attributes:
-        declarations: How often a tool was declared with this name.
         has_effect: Whether any of these tools was more than a read.
         is_composite: Whether any of them was a ``CompositeTool``.
         alive: The tools that still exist. A key is a tool's options as text, and its ``id``.
     """
 
-    declarations: int = 0
     has_effect: bool = False
     is_composite: bool = False
     alive: WeakValueDictionary[tuple[str, int], AnyTool] = field(
@@ -51,7 +50,6 @@ def note(tool: AnyTool, *, is_composite: bool = False) -> None:
     options = f"{tool!r} {tool.args.model_fields!r}"
     with _lock:
         name = _names.setdefault(tool.name, _Name())
-        name.declarations += 1
         if tool.effect is not Effect.READ:
             name.has_effect = True
         name.is_composite |= is_composite
@@ -83,9 +81,9 @@ def new_names() -> dict[str, str]:
     return renamed
 
 
-def count(name: str) -> int:
-    """How often a tool was declared with this name so far."""
-    return _names[name].declarations if name in _names else 0
+def is_declared(name: str) -> bool:
+    """Whether a tool was declared with this name or former name so far."""
+    return current_name(name) in _names
 
 
 def names() -> set[str]:
@@ -102,6 +100,12 @@ def may_have_effect(name: str) -> bool:
 def may_be_composite(name: str) -> bool:
     """Whether any tool with this name was a ``CompositeTool``."""
     return name in _names and _names[name].is_composite
+
+
+def tools_named(name: str) -> list[AnyTool]:
+    """All tools with this name that still exist."""
+    with _lock:
+        return list(_names[name].alive.values()) if name in _names else []
 
 
 def variants(name: str) -> list[AnyTool]:

@@ -1,0 +1,60 @@
+"""However a tool was registered, plans can call it, and another process can revoke its calls in their context."""
+
+from contextvars import ContextVar
+from pathlib import Path
+
+import pytest
+from langgraph.prebuilt import ToolNode
+
+from countermand import Countermand, compensable
+from countermand.saga.model.plan import Plan, PlannedStep
+from countermand.saga.model.toolset import bound
+from countermand.settings import Settings
+from tests.support.own_graphs import chain, simulated_settings
+
+REGION = ContextVar("region", default="home")
+MOORED: set[tuple[str, str]] = set()
+
+
+def cast_off(boat: str) -> None:
+    MOORED.discard((REGION.get(), boat))
+
+
+@compensable(undo=cast_off)
+def moor(boat: str) -> None:
+    MOORED.add((REGION.get(), boat))
+
+
+def application(way: str, settings: Settings) -> Countermand:
+    given = [moor] if way == "constructor" else []
+    sagas = Countermand(*given, name="harbour", undo_context=[REGION], settings=settings)
+    if way == "add":
+        sagas.add(moor)
+    if way == "wrap":
+        sagas.wrap(chain(ToolNode([moor])))
+    return sagas
+
+
+@pytest.mark.parametrize("way", ["constructor", "add", "wrap"])
+def test_a_registered_tool_is_revoked_elsewhere_and_called_by_plans(way: str, tmp_path: Path) -> None:
+    MOORED.clear()
+    settings = simulated_settings(tmp_path)
+    with application(way, settings) as first, bound(REGION, "north"), first.transaction() as saga:
+        moor("Fram")
+    assert {("north", "Fram")} == MOORED
+
+    with application(way, settings) as second:
+        second.revoke(saga.id, by="grace", reason="wrong berth")
+        second.run_plan(Plan(steps=(PlannedStep(tool="moor", args={"boat": "Maud"}),)))
+
+    assert {("home", "Maud")} == MOORED
+
+
+def test_the_process_that_has_called_an_unregistered_module_level_tool_can_revoke(tmp_path: Path) -> None:
+    MOORED.clear()
+    with application("none", simulated_settings(tmp_path)) as sagas:
+        with sagas.transaction() as saga:
+            moor("Fram")
+        sagas.revoke(saga.id, by="grace", reason="wrong berth")
+
+    assert not MOORED

@@ -1,0 +1,218 @@
+"""``ToolRegistry``: the tools that an application finds by name, for a plan or for the undo of a recorded step.
+
+A step has only its tool's name, so a registered tool undoes the calls of all processes and users. A tool that was made
+for one request may hold that user's account, and must never be registered. The constructor and ``add`` take the
+application's word for that. ``wrap`` may be called for each request, so it registers only module-level tools. As in
+pickle, these are the tools that can be reached from a variable of the module that has declared them::
+
+    book = make_tool(shop_account)                            # module-level
+
+    def handle(user):
+        sagas.wrap(create_agent(model, [make_tool(user)]))    # not registered
+"""
+
+import inspect
+import logging
+from collections.abc import Iterable, Iterator
+from typing import Any, cast
+from weakref import WeakValueDictionary
+
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.tool import AnyTool, Declared
+from countermand.saga.model.toolset import Toolset, has_lifespan
+from countermand.tools import name_index
+
+logger = logging.getLogger("countermand")
+
+HOW_TO_REGISTER = "pass it to Countermand(...), or to sagas.add(...) when each process starts"
+
+_LONGEST_LIST = 1_000
+"""A longer list is data, which would take long to search."""
+
+
+class ToolRegistry:
+    """The tools of one application. Those of its constructor and of ``add`` take precedence over discovered ones.
+
+    Attributes:
+        given: The tools of the constructor.
+        added: The tools of ``add``.
+    """
+
+    def __init__(self, given: Toolset) -> None:
+        self.given = given
+        self.added: dict[str, Declared] = {}
+        # The names under which ``add`` accepts another tool; see ``allow_replacements``.
+        self._replaceable: set[str] = set()
+        # The latest tool of each name that ``discover`` has accepted, and all of them by their ``id()``.
+        self._discovered: dict[str, Declared] = {}
+        self._ever_discovered = WeakValueDictionary[int, AnyTool]()
+        self._ambiguous: set[str] = set()
+        # The names of the tools that were discovered only by a call, and are in no wrapped graph.
+        self._only_called: set[str] = set()
+        self._warned: set[str] = set()
+        for tool in given.values():
+            tool.site.is_registered = True
+
+    def add(self, tools: Toolset) -> None:
+        """Register all of these tools, or raise ``ToolDeclarationError`` and register none."""
+        for name, tool in tools.items():
+            earlier = self.given.get(name) or self.added.get(name)
+            if earlier is not None and earlier.declaration is tool:
+                continue
+            if earlier is not None and name not in self._replaceable:
+                raise ToolDeclarationError(
+                    f"the application has another tool named {name!r} already: add each tool once, when the process "
+                    "starts. If an undo depends on the user, give it a 'principal' parameter"
+                )
+            if has_lifespan(tool):
+                # The workers enter only the lifespans of the toolsets with which the application was created.
+                raise ToolDeclarationError(f"tool {name!r} needs a lifespan: pass its toolset to Countermand(...)")
+
+        for tool in tools.values():
+            tool.site.is_registered = True
+        self.added = self.added | {tool.name: tool for tool in tools.declared if tool.name not in self.given}
+        self._replaceable -= tools.keys()
+
+    def allow_replacements(self) -> None:
+        """Let each added tool be added once more, as by a server's lifespan that runs again."""
+        self._replaceable = set(self.added)
+
+    def discover(self, tools: Iterable[Declared], *, at_startup: bool = False) -> None:
+        """Register the module-level tools among these; all of them ``at_startup``, when there is no request yet."""
+        for declared in tools:
+            tool = declared.declaration
+            if has_lifespan(tool):
+                continue
+            if id(tool) in self._ever_discovered:
+                self._only_called.discard(tool.name)
+            elif is_module_level(tool) or (at_startup and tool.name not in self._discovered):
+                self._accept(declared)
+
+    def merge(self, other: "ToolRegistry") -> None:
+        """Take over what another object of the same application has discovered."""
+        for declared in other._discovered.copy().values():  # noqa: SLF001 - of the same class
+            self._accept(declared)
+        self._ever_discovered.update(other._ever_discovered)  # noqa: SLF001
+        self._ambiguous |= other._ambiguous  # noqa: SLF001
+
+    def _accept(self, declared: Declared) -> None:
+        tool = declared.declaration
+        earlier = self._discovered.get(tool.name, declared).declaration
+        # A notebook's cell that runs again replaces its tool. But say one run of a script has declared both, in a loop
+        # over its users: then neither may undo the other's calls.
+        if earlier is not tool and earlier.site.frame is tool.site.frame and is_module_level(tool):
+            self._ambiguous.add(tool.name)
+        tool.site.is_registered = True
+        self._ever_discovered[id(tool)] = tool
+        self._discovered[tool.name] = declared
+
+    def find(self, name: str) -> AnyTool | None:
+        """Return the tool with this name or former name; None if the application has none, or several."""
+        current = name_index.current_name(name)
+        declared = self.given.get(current) or self._find_later(current)
+        if declared is None:
+            return None
+        if current != name:
+            # The step is from before a release that has renamed its tool.
+            return declared.declaration.under_former_name(name)
+        return declared.declaration
+
+    def registered_later(self) -> dict[str, Declared]:
+        """The tools that were added or discovered so far, by name."""
+        names = [*self.added, *self._discovered.copy()]
+        return {name: declared for name in names if (declared := self._find_later(name))}
+
+    def _find_later(self, name: str) -> Declared | None:
+        if name in self.added:
+            return self.added[name]
+        declared = self._discovered.get(name)
+        if declared is None or name in self._ambiguous:
+            return None
+        if any(self._could_be_confused(declared.declaration, other) for other in name_index.tools_named(name)):
+            return None
+        return declared
+
+    def _could_be_confused(self, tool: AnyTool, other: AnyTool) -> bool:
+        """Whether a step with a tool's name may be a call of another module-level tool.
+
+        Say each tenant has a module with a tool ``book``, and this process has only served the first tenant so far.
+        """
+        if other is tool:
+            return False
+        is_of_other_application = other.site.is_registered and id(other) not in self._ever_discovered
+        # A script runs twice if it calls ``uvicorn.run("app:api")``, and under Streamlit for each click.
+        own = tool.site.variables
+        theirs = other.site.variables
+        is_copy = own is not theirs and "__file__" in own and own["__file__"] == theirs.get("__file__")
+        return not is_of_other_application and not is_copy and is_module_level(other)
+
+    def is_shared(self, name: str) -> bool:
+        """Whether every process of this release declares a tool of this name, registered or not."""
+        if self.find(name) is not None:
+            return True
+        return any(map(is_module_level, name_index.tools_named(name_index.current_name(name))))
+
+    def is_missing_elsewhere(self, name: str) -> bool:
+        """Whether a process that has just started would find no tool of this name."""
+        is_explicit = name in self.given or name in self.added
+        return self.find(name) is None or (name in self._only_called and not is_explicit)
+
+    def note_call(self, tool: AnyTool) -> None:
+        """Warn, once for each name, if another process would need a tool that is called, and would not find it."""
+        found = self.find(tool.name)
+        if found is tool:
+            return
+        # So that at least this process can revoke the saga later.
+        self.discover([tool])
+        if self.find(tool.name) is tool:
+            self._only_called.add(tool.name)
+
+        # After a crash, another process runs the tool's undo or probe, or makes its queued call.
+        is_needed = tool.undo or tool.probe or tool.outbox
+        if not is_needed or tool.name in self._warned:
+            return
+        self._warned.add(tool.name)
+        if found is None:
+            logger.warning(
+                "if this process dies, no other can undo or finish its calls of %s, because the application has no "
+                "tool of that name, or several. Unless the tool holds one user's account, run this when each process "
+                "starts: sagas.add(%s)",
+                tool.name,
+                _variable_of(tool) or tool.name,
+            )
+        else:
+            logger.warning(
+                "if this process dies, its calls of %s are undone with another tool of the same name: unless both use "
+                "the same account, rename one",
+                tool.name,
+            )
+
+
+def is_module_level(tool: AnyTool) -> bool:
+    """Whether the module that has declared a tool holds it: in a variable, a list, a toolset or a middleware."""
+    values = tool.site.variables.copy().values()
+    return any(_is_tool(member, tool) for value in values for member in _with_members(value))
+
+
+def _variable_of(tool: AnyTool) -> str | None:
+    return next((name for name, value in tool.site.variables.copy().items() if _is_tool(value, tool)), None)
+
+
+# A module's variable may be a proxy, which fails outside of a request. So these functions look only at a value's type,
+# and avoid even ``isinstance``, which reads an attribute.
+
+
+def _is_tool(value: object, tool: AnyTool) -> bool:
+    is_declared = isinstance(getattr(type(value), "declaration", None), property)
+    return is_declared and cast("Declared", value).declaration is tool
+
+
+def _with_members(value: object) -> Iterator[object]:
+    """A value, and its items or its ``tools``. A dictionary is left out: it is the usual cache of users' tools."""
+    yield value
+    if type(value) is Toolset:
+        yield from value.values()
+        return
+    members: Any = inspect.getattr_static(value, "tools", value)
+    if type(members) in (list, tuple) and len(members) <= _LONGEST_LIST:
+        yield from members
