@@ -8,13 +8,14 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaRolledBack, compensable
 
-sagas = Countermand()
-
 
 @compensable(undo=lambda result: travel.cancel("u42", result["booking_id"]))
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")
+
+
+sagas = Countermand(book)
 
 
 delegate = ("task", {"subagent_type": "hotels", "description": "A hotel in Oslo"})

@@ -10,13 +10,14 @@ from langgraph.types import Send
 
 from countermand import Countermand, SagaRolledBack, compensable
 
-sagas = Countermand()
-
 
 @compensable(undo=lambda result: travel.cancel("u42", result["booking_id"]))
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")
+
+
+sagas = Countermand(book)
 
 
 class Trip(TypedDict):

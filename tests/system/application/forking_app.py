@@ -11,8 +11,6 @@ from countermand import Countermand, CountermandError, Execution, Principal, com
 
 TENANT = ContextVar("tenant", default="public")
 
-sagas = Countermand(name="forking", lease=timedelta(seconds=3), undo_context=[TENANT])
-
 
 def _cancel(folder: str) -> None:
     Path(folder, TENANT.get()).unlink(missing_ok=True)
@@ -21,6 +19,9 @@ def _cancel(folder: str) -> None:
 @compensable(undo=_cancel, execution=Execution(undo_attempts=1))
 def book_for_tenant(folder: str) -> None:
     Path(folder, TENANT.get()).touch()
+
+
+sagas = Countermand(book_for_tenant, name="forking", lease=timedelta(seconds=3), undo_context=[TENANT])
 
 
 def _book_and_die(tenant: str) -> None:

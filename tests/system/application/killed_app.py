@@ -22,8 +22,6 @@ from tests.support.own_graphs import GO, THREAD, Scripted
 
 LEASE = timedelta(seconds=8)
 NO_DELAY = timedelta(milliseconds=100)
-
-sagas = Countermand(name="killed")
 kill_at: list[str] = []
 
 
@@ -80,6 +78,9 @@ def probed(what: str, call: StepContext) -> str:
 @compensable(undo=_cancel_by_key, guarantees=Guarantees(idempotent=True, late_calls_within=NO_DELAY))
 def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
+
+
+sagas = Countermand(bare, probed, keyed, name="killed")
 
 
 @wrap_tool_call

@@ -61,7 +61,7 @@ def deliver(sagas: Countermand, folder: Path, order: int) -> None:
 
 
 def _work(folder: Path) -> None:
-    sagas = Countermand(name=NAME, lease=timedelta(seconds=3))
+    sagas = Countermand(bare_refund, probed_refund, name=NAME, lease=timedelta(seconds=3))
 
     def take_requests() -> None:
         for request in sorted(folder.glob("*.request")):

@@ -12,7 +12,7 @@ import threading
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.sqlite import SqliteSaver
@@ -106,7 +106,9 @@ def hotel(trip: Trip) -> None:
         book_room(f"{trip['name']} hotel")
 
 
-sagas = Countermand(name="trips", lease=timedelta(minutes=5))
+sagas = Countermand(book_suite, book_room, name="trips", lease=timedelta(minutes=5))
+if RELEASE != "removed tool":
+    sagas.add(cast("Any", fly))
 
 
 def thread(name: str) -> RunnableConfig:

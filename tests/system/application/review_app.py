@@ -36,7 +36,7 @@ def review_graph(folder: Path, settings: Settings, after_action: Callable[[], No
         act_on_order(str(folder), "close")
 
     with (
-        Countermand(name="reviews", settings=settings) as sagas,
+        Countermand(act_on_order, name="reviews", settings=settings) as sagas,
         closing(sqlite3.connect(folder / "threads.db", check_same_thread=False)) as database,
     ):
         yield sagas.wrap(chain(review, checkpointer=SqliteSaver(database)))

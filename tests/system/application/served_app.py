@@ -12,8 +12,6 @@ from langgraph.types import interrupt
 
 from countermand import Countermand, ToolRefused, compensable
 
-sagas = Countermand(lease=timedelta(seconds=10))
-
 _SIGNALS = {"crash": signal.SIGKILL, "stop": signal.SIGINT}
 """The first process that reads such a word sends itself the signal, and never gets further."""
 
@@ -28,6 +26,9 @@ def book(what: str) -> None:
         raise ToolRefused("no cars left")
     with Path(f"{what}.booked").open("x") as booking:
         booking.write(str(os.getpid()))
+
+
+sagas = Countermand(book, lease=timedelta(seconds=10))
 
 
 def clerk(state: MessagesState) -> MessagesState:

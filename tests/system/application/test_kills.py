@@ -110,7 +110,7 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
 
     async with (
         _module(settings, killed_app.__name__) as victims,
-        Countermand(name="killed", settings=settings) as survivor,
+        Countermand(*killed_app.sagas.tools.declared, name="killed", settings=settings) as survivor,
     ):
         with ThreadPoolExecutor(len(cases)) as threads:
             resumes: list[asyncio.Future[None]] = []

@@ -13,8 +13,6 @@ from langgraph.func import entrypoint
 from countermand import Countermand, Monitoring, compensable
 from countermand.tools import ListedEffect
 
-sagas = Countermand()
-
 async def stray_booking():
     return [ListedEffect(key="by-hand", kind="booking", id="b1")]
 
@@ -24,6 +22,8 @@ def book(what: str) -> None:
 
 @compensable(undo=lambda: None)
 def insure() -> None: ...
+
+sagas = Countermand(book, insure)
 
 @entrypoint()
 def agent(request: str) -> None:

@@ -50,7 +50,9 @@ async def test_each_action_has_its_effect_once(temporal_local: Client, tmp_path:
     settings, folder, orders = settings_for(temporal_local, tmp_path), tmp_path / "provider", 200 if full else 6
     _request(folder, orders)
 
-    async with Countermand(name=refunding_app.NAME, settings=settings):
+    async with Countermand(
+        refunding_app.bare_refund, refunding_app.probed_refund, name=refunding_app.NAME, settings=settings
+    ):
         victims = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", refunding_app.__name__, str(folder)),
             stdout=asyncio.subprocess.PIPE,

@@ -59,6 +59,7 @@ def startup_tool(change):
     return take
 
 sagas = Countermand(lease=timedelta(seconds=int(os.environ.get("LEASE", "2"))))
+sagas.add(by_argument, by_result, by_object)
 
 def main(command, *arguments):
     if command == "idle":
@@ -204,8 +205,9 @@ def tool_for(change):
     return from_factory
 
 from_factory = tool_for(add)
+sagas.add(from_factory)
 """
-    shop.code.write_text(APP.replace("@dataclass", f"{factory}\n@dataclass"))
+    shop.code.write_text(APP.replace("def main", f"{factory}\ndef main"))
     saga_id = shop.run("shop.py", "from_factory")
     taken = shop.stock
 

@@ -63,7 +63,7 @@ async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_pat
             cut_off = await Server(settings, answers).serve(events, answers=chance.randint(2, 24 if full else 8))
             seen.update(kills=cut_off > 0, cut_off=cut_off)
 
-    async with Countermand(name="webhook", settings=settings) as survivor:
+    async with Countermand(webhook_app.make, name="webhook", settings=settings) as survivor:
         await asyncio.gather(*(keep_serving() for _ in range(3)))
         client, committed = await survivor.client(), Counter[str]()
         sagas = [run.id async for run in client.list_workflows(f"TaskQueue = '{survivor.task_queue}'")]

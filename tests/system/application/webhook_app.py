@@ -62,7 +62,7 @@ def _serve() -> None:
             outcome = ("", repr(error))
         os.write(1, json.dumps([key, *outcome]).encode() + b"\n")
 
-    with Countermand(name="webhook", lease=LEASE) as sagas, ThreadPoolExecutor(32) as threads:
+    with Countermand(make, name="webhook", lease=LEASE) as sagas, ThreadPoolExecutor(32) as threads:
         agent = agent_of(sagas)
         os.write(1, b"ready\n")
         for line in sys.stdin:
