@@ -9,7 +9,7 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, StepContext, ToolRefused
-from countermand.saga.model.ids import without_execution
+from countermand.saga.model.keys import parse_key, saga_digest
 from countermand.saga.model.options import Guarantees
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import compensable
@@ -19,7 +19,8 @@ TAKEN = "taken.example.com"
 
 _http: ContextVar[httpx2.AsyncClient] = ContextVar("world")
 
-_answered: dict[str, float] = {}
+_answered: dict[tuple[str, int], float] = {}
+"""When each step was last answered, by its saga's digest and its number."""
 """When the provider answered each call, by idempotency key."""
 
 
@@ -83,7 +84,8 @@ async def unregister(key: str, undo_key: str) -> None:
 
 async def _call(path: str, key: str, **body: JsonValue) -> str:
     answer = await _http.get().post(f"/{path}", json=body, headers={"Idempotency-Key": key})
-    _answered[without_execution(key)] = perf_counter()
+    if step := parse_key(key):
+        _answered[step.saga_digest, step.step_no] = perf_counter()
     if answer.is_client_error:
         raise ToolRefused(answer.text)
     return str(answer.raise_for_status().json().get("id", ""))
@@ -91,7 +93,7 @@ async def _call(path: str, key: str, **body: JsonValue) -> str:
 
 def undo_ms(saga: str) -> float:
     """The milliseconds from the provider's refusal of the third step to its answer to the last undo."""
-    return 1000 * (_answered[f"{saga}:1:undo"] - _answered[f"{saga}:3"])
+    return 1000 * (_answered[saga_digest(saga), 1] - _answered[saga_digest(saga), 3])
 
 
 # -- the same as tools -------------------------------------------------------------------------------------------------

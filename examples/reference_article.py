@@ -23,7 +23,7 @@ from countermand import (
 )
 from countermand.saga import Compensation, SagaOptions, workflow_saga
 from countermand.testing import temporal_skipping
-from countermand.tools import JsonObject, ProbeAnswer
+from countermand.tools import JsonObject, ProbeAnswer, derive_key
 from order_desk import client
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -78,7 +78,7 @@ async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receip
         if refused.code != "payment_not_captured":
             raise
     return client.as_undone(
-        await client.undo("payments.void", call, UndoResult[payments.Payment], key=f"{call.key}:void")
+        await client.undo("payments.void", call, UndoResult[payments.Payment], key=derive_key(call.key, "void"))
     )
 
 
@@ -102,7 +102,9 @@ async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
     request = payments.Authorize(amount=args.amount, currency="usd", reference=args.order_id)
     authorized = await client.execute("payments.authorize", payments.Payment, request, key=call.key)
     capture = payments.Capture(payment_id=authorized.id)
-    return _receipt(await client.execute("payments.capture", payments.Payment, capture, key=f"{call.key}:capture"))
+    return _receipt(
+        await client.execute("payments.capture", payments.Payment, capture, key=derive_key(call.key, "capture"))
+    )
 
 
 async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> Undone:

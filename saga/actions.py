@@ -25,7 +25,8 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import SAGA_STATE, StoredData, if_found, read_start_input
 from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepKey
+from countermand.saga.model.ids import RESIDUALS, SWARM_QUEUE, StepId
+from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.locks import ACTION, FIND_ACTION, Action, Earlier
 from countermand.saga.model.reports import LASTING, Compensation, SagaReport, StepReport
 from countermand.saga.model.types import Outcome
@@ -82,7 +83,7 @@ def _name_of(action: Action, namespace: str) -> str:
 
 
 async def _state_of(
-    client: Client, records: Records, name: str, stored: StepKey | None, *, own: StepKey | None
+    client: Client, records: Records, name: str, stored: StepId | None, *, own: StepId | None
 ) -> Earlier:
     """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise.
 
@@ -104,16 +105,16 @@ async def _state_of(
     return earlier
 
 
-async def _read_copy(client: Client, name: str) -> StepKey | None:
+async def _read_copy(client: Client, name: str) -> StepId | None:
     """The claimant in Temporal's copy. A copy expires before its saga's history, unless that history was erased."""
     copy = await if_found(read_start_input(client, _COPY + name, list[Any]))
     if copy is None:
         return None
-    claimant = StepKey(*copy)
+    claimant = StepId(*copy)
     return claimant if await read_execution(client, claimant.saga_id) else None
 
 
-async def _write_copy(client: Client, name: str, claimant: StepKey) -> None:
+async def _write_copy(client: Client, name: str, claimant: StepId) -> None:
     """Keep a copy of a claim in Temporal, as a workflow's input. It replaces any earlier copy."""
     await client.start_workflow(
         StoredData.run,
@@ -124,7 +125,7 @@ async def _write_copy(client: Client, name: str, claimant: StepKey) -> None:
     )
 
 
-async def _left_by(client: Client, records: Records, key: StepKey, name: str) -> Earlier:
+async def _left_by(client: Client, records: Records, key: StepId, name: str) -> Earlier:
     """Return the state in which the step ``key``, which claimed the action, has left it."""
     last = await _last_workflow_of(client, key)
     closed = await records.find(client, key.saga_id, key.execution)
@@ -141,7 +142,7 @@ async def _left_by(client: Client, records: Records, key: StepKey, name: str) ->
     return await _left_in_workflows(client, last, key, name)
 
 
-async def _last_workflow_of(client: Client, key: StepKey) -> WorkflowExecutionDescription | None:
+async def _last_workflow_of(client: Client, key: StepId) -> WorkflowExecutionDescription | None:
     """The newest workflow of a step's saga; None if it has none left, or its id now belongs to another saga."""
     newest_execution = await read_execution(client, key.saga_id)
     if newest_execution is not None and newest_execution != key.execution:
@@ -150,11 +151,13 @@ async def _last_workflow_of(client: Client, key: StepKey) -> WorkflowExecutionDe
     return max(workflows, key=lambda workflow: workflow.start_time, default=None)
 
 
-async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription, key: StepKey, name: str) -> Earlier:
+async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription, key: StepId, name: str) -> Earlier:
     """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
     report = await _report_of(client, last.id)
-    if report and any(step.key == str(key) and _has_no_effect(step) for step in report.steps):
+    # Countermand 0.4 used the id of a step as its key.
+    call_keys = {call_key_of(key), str(key)}
+    if report and any(step.key in call_keys and _has_no_effect(step) for step in report.steps):
         return Earlier(name=name, state="free")
 
     is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
@@ -170,7 +173,7 @@ async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription,
     return Earlier(name=name, state="undecided")
 
 
-def _claiming_step(steps: Iterable[RecordedStep], key: StepKey, name: str) -> RecordedStep | None:
+def _claiming_step(steps: Iterable[RecordedStep], key: StepId, name: str) -> RecordedStep | None:
     """The step that a claim names. It must have the action's lock too, since a reset may reuse a step's number."""
     return next((step for step in steps if step.no == key.step_no and name in step.call.locks), None)
 

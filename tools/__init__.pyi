@@ -1,4 +1,5 @@
 from countermand.saga.model.errors import ToolDeclarationError as ToolDeclarationError
+from countermand.saga.model.keys import derive_key as derive_key
 from countermand.saga.model.options import EffectStatus as EffectStatus
 from countermand.saga.model.options import ListedEffect as ListedEffect
 from countermand.saga.model.options import ToolOptions as ToolOptions

@@ -12,10 +12,11 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from temporalio.exceptions import TemporalError
 
 from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.repeats import rest_of
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import parse_key
+from countermand.saga.model.keys import parse_key
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches, was_revoked
 from countermand.saga.model.types import JsonObject
@@ -91,7 +92,8 @@ async def _calls_of(engine: Engine, report: SagaReport) -> dict[str, str]:
 
     with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
         # The report of a continued run has the steps of two sagas.
-        saga_ids = {key.saga_id for key in map(parse_key, calls) if key}
+        keys = [key for key in map(parse_key, calls) if key]
+        saga_ids = [each for each in (report.id, rest_of(report.id)) if any(key.is_of(each) for key in keys)]
         for saga_id in saga_ids:
             for step in await all_steps(await engine.client(), saga_id):
                 calls[step.call.step_key] = describe_call(step.tool, step.args)

@@ -476,7 +476,7 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
         task_queue=turn.graph.task_queue,
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-        search_attributes=initial_state(turn.options, turn.principal),
+        search_attributes=initial_state(saga_id, turn.options, turn.principal),
     )
 
 

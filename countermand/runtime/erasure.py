@@ -207,8 +207,8 @@ async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecut
     deliveries: list[WorkflowExecution] = []
     async for run in client.list_workflows(query):
         # After the prefix comes a step's key: <saga>:<execution>:<number>.
-        step_key = run.id.partition("/")[2]
-        saga_id = step_key.rsplit(":", 2)[0]
+        step_id = run.id.partition("/")[2]
+        saga_id = step_id.rsplit(":", 2)[0]
         if saga_id in sagas:
             deliveries.append(run)
     return deliveries

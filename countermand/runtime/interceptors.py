@@ -184,5 +184,5 @@ class _PlannedSagaStarts(OutboundInterceptor):
             input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
         # A caller may pass the plan as plain JSON, or choose its own attributes. The saga then publishes ours itself.
         if isinstance(plan, Plan) and input.search_attributes is None:
-            input.search_attributes = initial_state(plan.options, plan.principal)
+            input.search_attributes = initial_state(input.id, plan.options, plan.principal)
         return await super().start_workflow(input)

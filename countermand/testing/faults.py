@@ -31,6 +31,7 @@ from countermand.agents.calls.engine import ToolActivities
 from countermand.runtime.temporal_internals import METADATA_QUERY
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
+from countermand.saga.model.keys import of_same_step, undo_key_of
 from countermand.saga.model.options import EffectStatus
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import AnyTool
@@ -139,7 +140,7 @@ class Write:
     @property
     def undo_call(self) -> StepContext:
         """The context that the write's undo gets."""
-        return self.call.model_copy(update={"key": f"{self.call.step_key}:undo"})
+        return self.call.model_copy(update={"key": undo_key_of(self.call.step_key)})
 
 
 class FaultInjector(ToolInterceptor):
@@ -450,7 +451,7 @@ async def _effects_of(write: Write) -> State:
     if tool.monitoring.list_effects is not None:
         found: State = {}
         for effect in await tool.monitoring.list_effects():
-            if effect.status is EffectStatus.IN_EFFECT and effect.key.startswith(key):
+            if effect.status is EffectStatus.IN_EFFECT and of_same_step(effect.key, key):
                 found[f"{effect.kind} {effect.id}"] = "in effect"
         return found
 

@@ -103,7 +103,7 @@ class DrivenTransaction:
             id=self.id,
             task_queue=self._task_queue,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-            search_attributes=initial_state(self.start.options, self.start.principal),
+            search_attributes=initial_state(self.id, self.start.options, self.start.principal),
             memo=memo,
         )
         self._started = True
@@ -190,7 +190,7 @@ class DrivenTransaction:
                 task_queue=self._task_queue,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                search_attributes=initial_state(self.start.options, self.start.principal),
+                search_attributes=initial_state(self.id, self.start.options, self.start.principal),
             )
             try:
                 return await self._client.start_update_with_start_workflow(

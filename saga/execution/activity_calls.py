@@ -320,7 +320,7 @@ def _without_result(step: RecordedStep) -> RecordedStep:
 async def call_undo(
     step: Step, *, attempt: int | None = None, spent: bool = False, overwrite: str | None = None
 ) -> UndoOutput:
-    """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
+    """Run the compensation; its activity id is ``step:<n>:undo``. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.

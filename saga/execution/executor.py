@@ -29,8 +29,9 @@ from countermand.saga.execution.step_runner import StepRunner
 from countermand.saga.execution.undo import residuals_of, undo_step
 from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.model.ids import StepKey, execution_of
+from countermand.saga.model.ids import StepId, execution_of
 from countermand.saga.model.in_workflow import uninterrupted
+from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.locks import lock_names
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
@@ -179,7 +180,7 @@ class Executor:
         call = StepContext(
             saga_id=self.id,
             step_no=no,
-            key=str(StepKey(self.id, execution, no)),
+            key=call_key_of(StepId(self.id, execution, no)),
             execution=execution,
             principal=self.principal,
             session=self._session,
@@ -200,7 +201,7 @@ class Executor:
         if step.tool.outbox:
             step.queued = True
         else:
-            step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
+            step.task = asyncio.create_task(self._runner.run(step), name=step.call.step_id)
 
     async def finish(self, step: Step) -> BaseModel:
         """Wait for a launched step and return its result. Cancelling the waiter does not cancel the step.
@@ -341,7 +342,7 @@ class Executor:
             if not step.queued:
                 continue
             step.queued = False
-            step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
+            step.task = asyncio.create_task(self._runner.run(step), name=step.call.step_id)
             await uninterrupted(step.task)
             if step.failure is not None:
                 raise self._ledger.fail(step.failure)

@@ -225,7 +225,7 @@ class CompletionHandler:
         Raises:
             ApplicationError: ``NOT_YET`` if the sender should try again, and otherwise ``NOT_AWAITED``.
         """
-        step_key = str(step_of(completion))
+        step_key = step_of(completion).call_key
         step = next((step for step in self._steps() if step.call.step_key == step_key), None)
         is_excess_hint = completion.status == "changed" and self._hints >= _MAX_HINTS
         if step is None or is_excess_hint:

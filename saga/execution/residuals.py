@@ -470,7 +470,7 @@ class ResidualsWorkflow:
     def _known_version_of(self, step: Step) -> Step | None:
         """The step of the same call, if any. After a reset, two calls of different tools may have one key."""
         for known in self._steps:
-            if known.call.step_key == step.call.step_key and known.tool.name == step.tool.name:
+            if known.call.step_id == step.call.step_id and known.tool.name == step.tool.name:
                 return known
         return None
 

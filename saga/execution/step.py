@@ -28,6 +28,7 @@ from countermand.saga.execution.timers import BackgroundRetries, Wait
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import Check, Evidence, StepOutput
 from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import (
     Cause,
@@ -223,12 +224,10 @@ class Step:
         The key changes only if an earlier undo found nothing or was reverted, since the provider would repeat its
         answer to the old key. After an undo that had its effect, another key could refund twice.
         """
-        key = f"{self.call.step_key}:undo"
-        if self.check:
-            key += self.check.key_suffix
+        suffix = self.check.key_suffix if self.check else ""
         if self.failed_undo:
-            key += f":{self.failed_undo.isoformat()}"
-        return key
+            suffix += f":{self.failed_undo.isoformat()}"
+        return undo_key_of(self.call.step_key, suffix)
 
     @property
     def irreversible(self) -> bool:

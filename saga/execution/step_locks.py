@@ -28,7 +28,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
 from countermand.saga.locks.table import Answer, Release, Request
 from countermand.saga.model.errors import ToolBusy, ToolRefused
-from countermand.saga.model.ids import StepKey, saga_id_of
+from countermand.saga.model.ids import StepId, saga_id_of
 from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
@@ -50,7 +50,7 @@ _REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), max
 _FIND_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 
 _NamesByStep = dict[str, tuple[str, ...]]
-"""The names of some locks, by the key of the step that needs them."""
+"""The names of some locks, by the id of the step that needs them."""
 
 
 @dataclass
@@ -151,7 +151,7 @@ class StepLocks:
             await uninterrupted(self._releasing.pop())
 
     def _send_release(self, shard: str, keys: Iterable[str]) -> None:
-        """Start to release the requests or steps with these ids or keys. ``flush`` waits for that."""
+        """Start to release the requests or steps with these ids. ``flush`` waits for that."""
         release = Release(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
@@ -211,12 +211,12 @@ class StepLocks:
 
 
 def _by_shard(steps: Iterable[Step]) -> dict[str, _NamesByStep]:
-    """Group the steps' lock names by shard and step key. Shards are sorted, so that two calls can't deadlock."""
+    """Group the steps' lock names by shard and step id. Shards are sorted, so that two calls can't deadlock."""
     shards: dict[str, _NamesByStep] = {}
     for step in steps:
         for shard, names in groupby(sorted(step.call.locks, key=shard_of), key=shard_of):
             names_by_step = shards.setdefault(shard, {})
-            names_by_step[step.call.step_key] = tuple(names)
+            names_by_step[step.call.step_id] = tuple(names)
     return {shard: shards[shard] for shard in sorted(shards)}
 
 
@@ -298,7 +298,7 @@ async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
         # ``repeated`` is set already if the action was done when the call was admitted. The policy has then not judged
         # the call, so it must never be made, and claims nothing.
         step.claims = not step.repeated
-        claim = StepKey(step.call.saga_id, step.call.execution, step.no) if step.claims else None
+        claim = StepId(step.call.saga_id, step.call.execution, step.no) if step.claims else None
         earlier = await _find_earlier(step.tool, step.args, step.call.principal.tenant, claim)
 
     same = f"a call with the same {', '.join(step.tool.once_per)}"
@@ -344,7 +344,7 @@ def _digest_of_action(tool: AnyTool, args: JsonObject) -> str:
     return digest(json.dumps(values))
 
 
-async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepKey | None = None) -> Earlier:
+async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepId | None = None) -> Earlier:
     """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
     find = partial(
         workflow.execute_activity,

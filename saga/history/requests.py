@@ -10,6 +10,8 @@ from temporalio.client import Client, WithStartWorkflowOperation
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.keys import saga_digest
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal, SagaOptions
 
@@ -22,7 +24,10 @@ SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
 SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
 SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
 SAGA_FORMAT = SearchAttributeKey.for_keyword("SagaFormat")
-SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_FORMAT)
+SAGA_DIGEST = SearchAttributeKey.for_keyword("SagaDigest")
+"""The part of a saga's idempotency keys by which a completion finds the saga."""
+
+SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_FORMAT, SAGA_DIGEST)
 
 _HISTORY_FORMAT = "1"
 """The value of ``SagaFormat``. Countermand 0.4 set none, which is how ``check_drained`` finds its workflows."""
@@ -118,16 +123,17 @@ def owned_by(options: SagaOptions, owner: Principal) -> TypedSearchAttributes | 
 
 
 def initial_state(
-    options: SagaOptions, owner: Principal, state: SagaState = SagaState.OPEN
+    saga_id: str, options: SagaOptions, owner: Principal, state: SagaState = SagaState.OPEN
 ) -> TypedSearchAttributes | None:
     """Return the search attributes for the start of a saga, which then needs no command to publish its state."""
-    return TypedSearchAttributes(_pairs(owner, state)) if options.visibility else None
+    return TypedSearchAttributes(_saga_pairs(saga_id, owner, state)) if options.visibility else None
 
 
 def publish_state(options: SagaOptions, state: SagaState, owner: Principal) -> None:
     """Put a saga's state and owner into the search attributes, where the options say that the server has them."""
     if options.visibility:
-        workflow.upsert_search_attributes([pair.key.value_set(pair.value) for pair in _pairs(owner, state)])
+        pairs = _saga_pairs(saga_id_of(workflow.info().workflow_id), owner, state)
+        workflow.upsert_search_attributes([pair.key.value_set(pair.value) for pair in pairs])
 
 
 def owner_in(attributes: TypedSearchAttributes) -> Principal | None:
@@ -146,6 +152,10 @@ def owner_query(owner: Principal) -> str:
     """The visibility query for a user's workflows; without a user, for all of the tenant."""
     pairs = [(SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
     return " AND ".join(f"{key.name} = {quoted(value)}" for key, value in pairs if value)
+
+
+def _saga_pairs(saga_id: str, owner: Principal, state: SagaState) -> list[SearchAttributePair[str]]:
+    return [*_pairs(owner, state), SearchAttributePair(SAGA_DIGEST, saga_digest(saga_id))]
 
 
 def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:

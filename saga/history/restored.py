@@ -12,7 +12,8 @@ from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import Check
-from countermand.saga.model.ids import RESIDUALS, StepKey
+from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, Outcome, StepContext
@@ -44,12 +45,11 @@ AFTER_BACKUP = Tool(
 
 def after_backup(like: StepContext) -> RecordedStep:
     """Build the placeholder step for whatever the saga of the call ``like`` did after the backup."""
-    key = StepKey(like.saga_id, like.execution, _LAST)
     call = StepContext(
         saga_id=like.saga_id,
         execution=like.execution,
         step_no=_LAST,
-        key=str(key),
+        key=call_key_of(StepId(like.saga_id, like.execution, _LAST)),
         principal=like.principal,
         session=like.session,
     )

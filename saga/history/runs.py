@@ -14,6 +14,7 @@ histories, its record (``ClosedSaga``) takes their place.
 import asyncio
 from abc import ABC, abstractmethod
 from collections import OrderedDict
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import chain
@@ -343,6 +344,14 @@ class ClosedSagas(Interceptor, ABC):
     @abstractmethod
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
         """Return the record of ``execution``, or by default the newest unexpired one; None if there is none."""
+
+    @abstractmethod
+    async def ids_with_execution(self, execution: str) -> set[str]:
+        """Return the ids of the sagas that have a record of this execution."""
+
+    @abstractmethod
+    async def ids_with_digests(self, digests: Collection[str]) -> set[str]:
+        """Return the saga ids with these digests, also if their records are gone. It reads all ids in the audit log."""
 
     @abstractmethod
     async def why_gone(self, saga_id: str) -> str | None:

@@ -133,7 +133,7 @@ class LockTable(BaseModel):
         for requests in (self.holds, self.waiting):
             affected = [request for request in requests.values() if request.at <= release.at]
             for request in affected:
-                remaining = {step_key: names for step_key, names in request.steps.items() if step_key not in keys}
+                remaining = {step_id: names for step_id, names in request.steps.items() if step_id not in keys}
                 if request.id in keys or not remaining:
                     del requests[request.id]
                 elif len(remaining) < len(request.steps):

@@ -115,7 +115,7 @@ class Check(Frozen):
         no: Its place among the step's checks, from 1.
         is_last: Whether it began after the time in which an effect can arrive or be hidden.
         was_undone: Whether an earlier undo or check had an effect.
-        key_suffix: What it adds to the idempotency key of the step's first undo.
+        key_suffix: What tells its idempotency key from that of the step's first undo.
     """
 
     no: int = 1

@@ -1,7 +1,8 @@
-"""The ids that a saga derives: the idempotency keys of its steps, and the ids of the workflows that belong to it.
+"""The ids that a saga derives: those of its steps, and those of the workflows that belong to it.
 
-Step 3 of the saga ``order-7`` has a key such as ``order-7:1a2b3c4d:3``. The middle part is the *execution*: Temporal
-lets a closed workflow's id be used again, and the second ``order-7`` must not repeat the keys of the first.
+Step 3 of the saga ``order-7`` has an id such as ``order-7:1a2b3c4d:3``. The middle part is the *execution*: Temporal
+lets a closed workflow's id be used again, and the second ``order-7`` must not repeat the ids of the first.
+Providers get an idempotency key that is derived from this id: see ``keys.py``.
 """
 
 import re
@@ -13,7 +14,7 @@ KEY = "idempotency_key"
 ORIGINAL_KEY = "original_key"
 """Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
 
-_STEP_KEY = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
+_STEP_ID = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
 
 RECOVER = "recover/"
 """``recover/<saga id>`` undoes a saga whose workflow was terminated or timed out."""
@@ -28,10 +29,10 @@ RESIDUALS = "residuals/"
 """``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
 
 LATE = "late/"
-"""``late/<step key>/<attempt>`` starts the undo of an effect that arrived after its attempt was abandoned."""
+"""``late/<step id>/<attempt>`` starts the undo of an effect that arrived after its attempt was abandoned."""
 
 COMPLETION = "completion/"
-"""``completion/<step key>/<digest>`` delivers news about a pending call or undo."""
+"""``completion/<step id>/<digest>`` delivers news about a pending call or undo."""
 
 AUDIT = "audit/"
 """``audit/<workflow id>`` writes a workflow's entries to the audit log."""
@@ -66,11 +67,8 @@ RESERVED = frozenset({"countermand", "page", *(prefix.removesuffix("/") for pref
 """Names forbidden for batches and conversations: their sagas' ids could collide with those of internal workflows."""
 
 
-# Idempotency keys, and how to recognize them in tool arguments: a key comes from the saga step, never from a model.
-
-
-class StepKey(NamedTuple):
-    """The parts of a step's key; ``str`` joins them. Only a call outside of a workflow has no execution."""
+class StepId(NamedTuple):
+    """The parts of a step's id; ``str`` joins them. Only a call outside of a workflow has no execution."""
 
     saga_id: str
     execution: str
@@ -86,17 +84,15 @@ def execution_of(original_run_id: str) -> str:
     return original_run_id[-8:]
 
 
-def parse_key(key: str) -> StepKey | None:
-    """The parts of a step's key; None if it is not one of Countermand's."""
-    parts = _STEP_KEY.fullmatch(key)
+def parse_step_id(text: str) -> StepId | None:
+    """The parts of a step's id; None if the text is not one."""
+    parts = _STEP_ID.fullmatch(text)
     if parts is None:
         return None
-    return StepKey(parts["saga"], parts["execution"] or "", int(parts["no"]))
+    return StepId(parts["saga"], parts["execution"] or "", int(parts["no"]))
 
 
-def without_execution(key: str) -> str:
-    """Remove the execution id from the key of a call or an undo, leaving for example ``order-7:3:undo``."""
-    return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
+# How to recognize idempotency keys in tool arguments: a key comes from the saga step, never from a model.
 
 
 def is_key(name: str) -> bool:

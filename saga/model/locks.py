@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.saga.model.ids import StepKey
+from countermand.saga.model.ids import StepId
 from countermand.saga.model.types import Frozen, JsonObject
 
 MAX_LOCKS = 100
@@ -131,7 +131,7 @@ class Action(Frozen):
     tool: str
     tenant: str
     values: str
-    claim: StepKey | None = None
+    claim: StepId | None = None
 
 
 class Earlier(Frozen):

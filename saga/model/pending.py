@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Self
 from pydantic import AwareDatetime, Field, model_validator
 
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.ids import StepKey, parse_key
+from countermand.saga.model.keys import ParsedKey, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
@@ -104,6 +104,7 @@ class Completion(Frozen):
         reference: If given, it must be that of the ``Pending``.
         by: Who reports it, for the audit log.
         signature: Set by ``complete`` if it is given a signer.
+        saga_id: Set by ``complete``. Pass it only for a saga that runs with ``SagaOptions(visibility=False)``.
     """
 
     key: str = Field(max_length=1200)
@@ -113,16 +114,16 @@ class Completion(Frozen):
     reference: str | None = Field(default=None, max_length=500)
     by: str = Field(default="callback", pattern=ID_PATTERN)
     signature: str = ""
+    saga_id: str = Field(default="", max_length=1000)
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if not step_of(self).execution:
-            raise ValueError(f"{self.key!r} is not the whole key of a step: 'countermand saga show' lists it")
+        step_of(self)
         has_result = self.result is not None
         needs_result = self.status == "done" and not self.undo
         if has_result != needs_result:
             raise ValueError("a call that is done needs its result; the other statuses and undos take no result")
-        if problem := violation([self.key, self.reason, self.reference]):
+        if problem := violation([self.key, self.saga_id, self.reason, self.reference]):
             raise ValueError(problem)
         # That field names Python types to rebuild, which a report from outside must not choose.
         has_exact_value = EXACT_VALUE in (self.result or {})
@@ -133,7 +134,7 @@ class Completion(Frozen):
     @property
     def undo(self) -> bool:
         """Whether the completion is about the step's undo."""
-        return self.key != str(step_of(self))
+        return self.key != step_of(self).call_key
 
     @property
     def failure(self) -> str:
@@ -154,12 +155,9 @@ class Delivery(Frozen):
     result: JsonObject | None = None
 
 
-def step_of(completion: Completion) -> StepKey:
-    """The step that a completion is about; a key with empty parts if the completion names no step in full."""
-    # The key of an undo is its step's key, followed by ":undo" and possibly more.
-    without_undo = completion.key.rpartition(":undo")[0]
-    for candidate in (completion.key, without_undo):
-        key = parse_key(candidate)
-        if key and key.execution:
-            return key
-    return StepKey("", "", 0)
+def step_of(completion: Completion) -> ParsedKey:
+    """The step that a completion is about. Raises ``ValueError`` if its key names none."""
+    key = parse_key(completion.key)
+    if key is None or not key.execution:
+        raise ValueError(f"{completion.key!r} is not the whole key of a step: 'countermand saga show' lists it")
+    return key

@@ -7,7 +7,8 @@ from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
-from countermand.saga.model.ids import StepKey
+from countermand.saga.model.ids import StepId
+from countermand.saga.model.keys import parse_key
 from countermand.saga.model.masking import masked
 from countermand.saga.model.sizes import TEXT_BYTES, truncated
 
@@ -115,9 +116,8 @@ OptionalSnapshot = Annotated[Snapshot | None, Field(default=None, exclude_if=lam
 class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
-    ``key`` is the idempotency key to send downstream; ``step_key`` names the step: for a forward call both are
-    ``<saga id>:<execution>:<step_no>``, for an undo ``key`` begins with ``<step_key>:undo``. They are the same in
-    every attempt, replay and reset, and new if the saga's id is used again.
+    ``key`` is the idempotency key to send to the provider, a UUID. An undo has a key of its own, and finds the call's
+    in ``step_key``. Keys are the same in every attempt, replay and reset, and new if the saga's id is used again.
 
     Attributes:
         saga_id: The saga that makes the call.
@@ -164,7 +164,13 @@ class StepContext(Frozen):
     @property
     def step_key(self) -> str:
         """The idempotency key of the forward call."""
-        return str(StepKey(self.saga_id, self.execution, self.step_no))
+        parsed = parse_key(self.key)
+        return parsed.call_key if parsed else self.key
+
+    @property
+    def step_id(self) -> str:
+        """The step's name in logs and traces: ``<saga id>:<execution>:<step_no>``."""
+        return str(StepId(self.saga_id, self.execution, self.step_no))
 
 
 class LeftOut(Frozen):

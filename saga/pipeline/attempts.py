@@ -128,7 +128,7 @@ class Attempts:
 
     def may_still_land(self, call: StepContext) -> bool:
         """Whether this worker still runs an attempt at a step, or a late attempt's effect may not be visible yet."""
-        return call.step_key in self._followed.values()
+        return call.step_id in self._followed.values()
 
     async def follow(self, tool: AnyTool, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
         """Make an attempt in a task of its own, which outlives the activity if its code can't be cancelled.
@@ -144,7 +144,7 @@ class Attempts:
 
         with bound(_is_followed, value=True):
             task = asyncio.create_task(attempt, name=tool.name)
-        self._followed[task] = call.step_key
+        self._followed[task] = call.step_id
         # The callback reads ``late_after`` only when the task ends, so it sees the change below.
         task.add_done_callback(lambda _: self._stop_following(tool, task, is_late=loop.time() > late_after))
 
@@ -314,7 +314,7 @@ async def _report_if_done(tool: str, call: StepContext, attempt: asyncio.Task[Js
     await asyncio.wait([attempt])
     if attempt.cancelled() or attempt.exception() is not None:
         return
-    _logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
+    _logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_id)
     await report_late(activity.client(), LateResult(tool=tool, call=call, result=attempt.result()))
 
 
@@ -325,7 +325,7 @@ async def report_late(client: Client, late: LateResult) -> None:
             await _start_late_undo(client, late)
         except RPCError as error:
             _logger.error(  # noqa: TRY400 - each retry would repeat the traceback
-                "the late effect of %s could not be reported: %s", late.call.step_key, error
+                "the late effect of %s could not be reported: %s", late.call.step_id, error
             )
             if error.status is RPCStatusCode.NOT_FOUND:
                 # The saga's history is gone, which no retry changes.
@@ -344,6 +344,6 @@ async def _start_late_undo(client: Client, late: LateResult) -> None:
         await client.start_workflow(
             RETRY_ACTIVITY,
             Retry(activity=HOLD_LATE, args=(late,)),
-            id=f"{LATE}{call.step_key}/{call.attempt}",
+            id=f"{LATE}{call.step_id}/{call.attempt}",
             task_queue=saga.task_queue,
         )

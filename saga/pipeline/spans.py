@@ -56,7 +56,7 @@ def start_attempt_span(operation: str, tool: str, call: StepContext | None) -> S
         "countermand.operation": operation,
     }
     if call is not None:
-        attributes["gen_ai.tool.call.id"] = call.step_key
+        attributes["gen_ai.tool.call.id"] = call.step_id
         attributes["countermand.saga.id"] = call.saga_id
         attributes["countermand.step.no"] = call.step_no
     return tracer.start_span(f"{operation} {tool}", trace.set_span_in_context(parent), SpanKind.CLIENT, attributes)

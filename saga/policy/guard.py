@@ -35,6 +35,8 @@ from countermand.saga.execution.step_locks import find_earlier
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.conflicts import shown_fields
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
+from countermand.saga.model.ids import StepId
+from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
 from countermand.saga.model.tool import AnyTool
@@ -477,9 +479,10 @@ class Guard:
         """Add the values that a call would replace, for its approver. If the read fails, the step says so later."""
         if is_simulated(call.args):
             return call
-        # The call is no step yet, so the read gets a provisional step without a key.
+        # The call is no step yet, so the read gets a provisional step, with a key that no call has.
+        step = StepId(self.saga.id, execution="", step_no=len(self.saga.steps) + 1)
         context = StepContext(
-            saga_id=self.saga.id, step_no=len(self.saga.steps) + 1, key="", principal=self.saga.principal
+            saga_id=self.saga.id, step_no=step.step_no, key=call_key_of(step), principal=self.saga.principal
         )
         try:
             snapshot = await call_read(Step(call.tool, context, call.args))

@@ -14,7 +14,7 @@ from sqlalchemy import Connection, delete, insert, select
 from countermand.saga.audit.database import ClaimRow
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.ids import StepKey
+from countermand.saga.model.ids import StepId
 from countermand.saga.model.locks import ACTION
 from countermand.saga.model.reports import LASTING
 from countermand.saga.storage.envelope import Envelope, Place, Undecodable
@@ -30,7 +30,7 @@ class Claim(NamedTuple):
     step: bytes
 
 
-def sealed_claim(action: str, key: StepKey, claimed: int, envelope: Envelope) -> Claim:
+def sealed_claim(action: str, key: StepId, claimed: int, envelope: Envelope) -> Claim:
     """Build the row by which a step claims an action, at a time in microseconds since 1970."""
     step = envelope.seal(str(key.step_no).encode(), _place_of(action, key.saga_id, key.execution))
     return Claim(action, key.saga_id, key.execution, claimed, step)
@@ -48,14 +48,14 @@ def claims_of(saga: ClosedSaga, decided: int, envelope: Envelope) -> tuple[Claim
     for step in saga.steps:
         if not step.in_effect:
             continue
-        key = StepKey(saga.id, step.call.execution, step.no)
+        key = StepId(saga.id, step.call.execution, step.no)
         # A step records its business actions among its locks, with a prefix.
         actions = [lock for lock in step.call.locks if lock.startswith(ACTION)]
         claims += [sealed_claim(action, key, decided, envelope) for action in actions]
     return tuple(claims)
 
 
-def read_claimant(action: str, envelope: Envelope, connection: Connection) -> StepKey | None:
+def read_claimant(action: str, envelope: Envelope, connection: Connection) -> StepId | None:
     """Return the step that last claimed an action. Raises ``AuditError`` if the claim was tampered with."""
     row = connection.execute(select(ClaimRow.saga, ClaimRow.execution, ClaimRow.step).filter_by(action=action)).first()
     if row is None:
@@ -65,7 +65,7 @@ def read_claimant(action: str, envelope: Envelope, connection: Connection) -> St
         step_no = int(envelope.open(sealed_step, _place_of(action, saga_id, execution)))
     except Undecodable as error:
         raise AuditError(f"the claim of {action} can't be read: {error}") from error
-    return StepKey(saga_id, execution, step_no)
+    return StepId(saga_id, execution, step_no)
 
 
 def write_claim(claim: Claim, connection: Connection) -> None:

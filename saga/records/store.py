@@ -34,7 +34,8 @@ from countermand.saga.audit.watermarks import Watermarks
 from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_of, read_left_out
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.ids import SWARM_QUEUE, StepKey
+from countermand.saga.model.ids import SWARM_QUEUE, StepId
+from countermand.saga.model.keys import saga_digest
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
@@ -49,6 +50,8 @@ ColumnsT = TypeVarTuple("ColumnsT")
 
 _BODY = "record of a saga"
 _LINE = "summary of a saga"
+
+_READ_AT_ONCE = 10_000
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -118,6 +121,22 @@ class Records(ClosedSagas):
         return _merge(closings) if closings else None
 
     @override
+    async def ids_with_execution(self, execution: str) -> set[str]:
+        rows = await self._rows(select(RecordRow.saga).filter_by(execution=execution))
+        return {row.saga for row in rows}
+
+    @override
+    async def ids_with_digests(self, digests: Collection[str]) -> set[str]:
+        def read() -> set[str]:
+            if (engine := self._database()) is None:
+                return set()
+            with reading(engine) as connection:
+                saga_ids = connection.scalars(select(ReceiptRow.saga).execution_options(yield_per=_READ_AT_ONCE))
+                return {saga_id for saga_id in saga_ids if saga_digest(saga_id) in digests}
+
+        return await asyncio.to_thread(read)
+
+    @override
     async def why_gone(self, saga_id: str) -> str | None:
         # Audit receipts are never deleted, so they still show a saga whose record is gone.
         last_receipt = select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1)
@@ -149,16 +168,16 @@ class Records(ClosedSagas):
 
         await asyncio.to_thread(check)
 
-    async def claimant(self, client: Client, action: str) -> StepKey | None:
+    async def claimant(self, client: Client, action: str) -> StepId | None:
         """Return the step that last claimed a business action of ``once_per``, if any has."""
 
-        def read() -> StepKey | None:
+        def read() -> StepId | None:
             with self._reading_current(self._database_of_claims()) as connection:
                 return claims.read_claimant(action, envelope_of(client), connection)
 
         return await asyncio.to_thread(read)
 
-    async def claim(self, client: Client, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
+    async def claim(self, client: Client, action: str, key: StepId, *, replacing: StepId | None) -> bool:
         """Claim an action for the step ``key``, as a compare-and-swap.
 
         ``replacing`` is the claimant that the caller has seen. Returns False if the claimant has changed since.

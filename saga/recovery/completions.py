@@ -39,11 +39,12 @@ from countermand.saga.execution.ledger import (
 )
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.results import result_payload
-from countermand.saga.history.requests import if_found
-from countermand.saga.history.runs import all_steps, inherited_options
+from countermand.saga.history.requests import SAGA_DIGEST, if_found, quoted
+from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError, ToolError
-from countermand.saga.model.ids import COMPLETION, workflow_ids_of
+from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
+from countermand.saga.model.keys import ParsedKey
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE
@@ -60,6 +61,9 @@ Receipt = Literal["applied", "queued", "ignored", "reopened"]
 _WORKER_ANSWERS = timedelta(seconds=15)
 _BRIEFLY = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=4)
 _PATIENTLY = RetryPolicy(initial_interval=timedelta(milliseconds=500), maximum_interval=timedelta(minutes=1))
+
+_LISTING_PAUSES = (0, 0.1, 0.4, 1.5, 3)
+"""Seconds before each search for a key's saga. A webhook may arrive before Temporal lists a new workflow."""
 
 
 class InvalidCompletion(CountermandError):
@@ -81,10 +85,11 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
     Raises:
         InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
     """
+    saga, step = await _find_step(client, completion)
+    completion = completion.model_copy(update={"saga_id": saga.id})
     if signer is not None:
         completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
-    saga, _ = await _find_step(client, completion)
-    handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion))
+    handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion, step))
     # If this completion was delivered before, that workflow has its receipt. Only a failed one is started again.
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
@@ -102,12 +107,12 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
         raise InvalidCompletion(getattr(error.cause, "message", str(error.cause))) from error
 
 
-def _delivery_id(completion: Completion) -> str:
+def _delivery_id(completion: Completion, step: RecordedStep) -> str:
     """The id of a completion's workflow. A repeat has the same id, and so gets the first receipt."""
     # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
     is_hint = completion.status == "changed"
     name = uuid.uuid4().hex if is_hint else digest(completion.model_dump(mode="json"))[-32:]
-    return f"{COMPLETION}{step_of(completion)}/{name}"
+    return f"{COMPLETION}{step.call.step_id}/{name}"
 
 
 @workflow.defn(name="CompletionDelivery")
@@ -194,14 +199,31 @@ async def _correct_ended_step(client: Client, tool: AnyTool, delivery: Delivery)
 async def _find_step(client: Client, completion: Completion) -> tuple[RecordedSaga, RecordedStep]:
     """Read the saga and the step that a completion is about. Raises ``InvalidCompletion``."""
     key = step_of(completion)
-    saga = await read_recorded_saga(client, key.saga_id)
-    steps = saga.steps if saga else ()
-    step = next((step for step in steps if step.call.step_key == str(key)), None)
-    if saga is None or step is None:
-        raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
-    if completion.undo and step.compensation is Compensation.NONE:
-        raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
-    return saga, step
+    known_id = completion.saga_id or key.saga_id
+    for saga_id in [known_id] if known_id else await _saga_ids_of(client, key):
+        saga = await read_recorded_saga(client, saga_id)
+        steps = saga.steps if saga else ()
+        step = next((step for step in steps if step.call.step_key == key.call_key), None)
+        if saga is None or step is None:
+            continue
+        if completion.undo and step.compensation is Compensation.NONE:
+            raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
+        return saga, step
+    raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
+
+
+async def _saga_ids_of(client: Client, key: ParsedKey) -> set[str]:
+    """Find the sagas that a key may belong to: in Temporal, or after its retention in the records."""
+    query = f"{SAGA_DIGEST.name} = {quoted(key.saga_digest)}"
+    records = closed_sagas_of(client)
+    for pause in _LISTING_PAUSES:
+        await asyncio.sleep(pause)
+        found = {saga_id_of(run.id) async for run in client.list_workflows(query)}
+        if not found and records and pause == 0:
+            found = set(filter(key.is_of, await records.ids_with_execution(key.execution)))
+        if found:
+            return found
+    return set()
 
 
 def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
@@ -220,7 +242,7 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
 
 async def _offer(client: Client, delivery: Delivery) -> bool:
     """Send a completion to each of the saga's workflows in start order; return True once one accepts it."""
-    for workflow_id in workflow_ids_of(step_of(delivery.completion).saga_id):
+    for workflow_id in workflow_ids_of(delivery.completion.saga_id):
         handle = client.get_workflow_handle(workflow_id)
         try:
             if await if_found(handle.execute_update(COMPLETE, delivery)):

@@ -2,7 +2,7 @@
 
 A saga knows only what its providers answered at the time. Say a refund was reported as done, and failed days later: the
 saga reads ``compensated``, but the charge is in effect. Tools can list their provider's effects, each with its
-idempotency key, and a key names its saga and step. ``reconcile`` looks up each effect's step and each step's effect,
+idempotency key, and a key leads to its step. ``reconcile`` looks up each effect's step and each step's effect,
 and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
 
 A saga is ``held`` if it was under way in a backup that was restored. It may then have steps that no history shows.
@@ -12,16 +12,17 @@ A saga is ``held`` if it was under way in a backup that was restored. It may the
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from enum import Enum, StrEnum, auto
+from typing import NamedTuple
 
 from pydantic import Field
 from temporalio.client import Client
 
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.history.runs import read_execution, why_gone
+from countermand.saga.history.runs import closed_sagas_of, read_execution, why_gone
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.ids import StepKey, parse_key
+from countermand.saga.model.keys import ParsedKey, parse_call_key, saga_digest
 from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
@@ -54,12 +55,17 @@ class Finding(Frozen):
     kind: FindingKind
     tool: str
     key: str
-    saga_id: str | None = Field(description="None if the key is not one of Countermand's.")
+    saga_id: str | None = Field(description="None for another system's key; 'unknown-<digest>' for a lost saga.")
     step_no: int | None
     id: str | None = Field(description="The provider's; None if it lists nothing.")
     amount: int | None
     currency: str | None
     args: JsonObject
+    detail: str
+
+
+class _Problem(NamedTuple):
+    kind: FindingKind
     detail: str
 
 
@@ -105,15 +111,17 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     async with tools.connected():
         listed = await _list_effects(known)
 
-    named_by_effects = {saga_id for _, key in listed if (saga_id := _saga_id_in(key))}
-    sagas = await read_recorded_sagas(client, named_by_effects | await list_saga_ids(client))
+    listed_ids = await list_saga_ids(client)
+    saga_by_key = await _saga_ids_by_key(client, {key for _, key in listed}, listed_ids)
+    named_by_effects = set(saga_by_key.values())
+    sagas = await read_recorded_sagas(client, named_by_effects | listed_ids)
 
     # An effect can't be compared if its saga's record has expired, or if its saga is another application's.
     expired_ids = {saga_id for saga_id in named_by_effects - sagas.keys() if await why_gone(client, saga_id)}
     foreign = {saga.id: saga for saga in sagas.values() if _is_foreign(saga, tools, own_queues)}
     left_out = expired_ids | foreign.keys()
     sagas = {saga.id: _renamed(saga, new_names) for saga in sagas.values() if saga.id not in foreign}
-    effects = {(tool, key): found for (tool, key), found in listed.items() if _saga_id_in(key) not in left_out}
+    effects = {(tool, key): found for (tool, key), found in listed.items() if saga_by_key.get(key) not in left_out}
 
     used = _names_of_used_tools(sagas.values(), tools)
     unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
@@ -124,12 +132,13 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     findings: list[Finding] = []
     for (tool_name, key), (first, *further) in effects.items():
         tool = tools.named(tool_name)
-        saga = sagas.get(_saga_id_in(key) or "")
-        if finding := _check_effect(tool, first, saga, began):
-            findings.append(finding)
+        saga_id = saga_by_key.get(key)
+        saga = sagas.get(saga_id or "")
+        if problem := _check_effect(tool, first, saga, began):
+            findings.append(_finding(problem, tool, first, saga_id))
         if saga is None or not saga.running:
-            detail = f"the provider also lists {first.id} with this key"
-            findings += [_finding(FindingKind.DUPLICATE, tool, effect, detail) for effect in further]
+            duplicate = _Problem(FindingKind.DUPLICATE, f"the provider also lists {first.id} with this key")
+            findings += [_finding(duplicate, tool, effect, saga_id) for effect in further]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing_tools, effects.keys(), began)
 
@@ -137,7 +146,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
         began=began,
         effects=len(effects),
         sagas=len(sagas),
-        expired=sum(_saga_id_in(key) in expired_ids for _, key in listed),
+        expired=sum(saga_by_key.get(key) in expired_ids for _, key in listed),
         unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
         foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
@@ -198,10 +207,32 @@ async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[s
     return {saga.id: saga for saga in recorded if saga is not None}
 
 
-def _saga_id_in(key: str) -> str | None:
-    """The saga that an idempotency key names; None if the key is not one of Countermand's."""
-    parts = parse_key(key)
-    return parts.saga_id if parts else None
+async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[str]) -> dict[str, str]:
+    """Find the saga of each key, among those that Temporal lists and those in the audit log. Omit foreign keys."""
+    own_keys = [parsed for key in keys if (parsed := parse_call_key(key))]
+    digests = {key.saga_digest for key in own_keys if key.saga_id is None}
+    records = closed_sagas_of(client)
+    logged_ids = await records.ids_with_digests(digests) if records and digests else set[str]()
+
+    by_digest: dict[str, list[str]] = {}
+    for saga_id in sorted(listed_ids | logged_ids):
+        by_digest.setdefault(saga_digest(saga_id), []).append(saga_id)
+    return {key.call_key: await _saga_id_of(client, key, by_digest.get(key.saga_digest, [])) for key in own_keys}
+
+
+async def _saga_id_of(client: Client, key: ParsedKey, candidates: Sequence[str]) -> str:
+    """Choose a key's saga among the ``candidates``, which have its digest."""
+    if key.saga_id is not None:
+        return key.saga_id
+    if not candidates:
+        # Say the saga began after a backup that was restored. Its effects need an id under which they can be held.
+        return f"unknown-{key.saga_digest}"
+    if len(candidates) > 1:
+        # Among millions of ids, two may have the same digest.
+        for saga in (await read_recorded_sagas(client, candidates)).values():
+            if any(step.call.execution == key.execution for step in saga.steps):
+                return saga.id
+    return candidates[0]
 
 
 def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep | None:
@@ -210,26 +241,26 @@ def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep |
     return next((step for step in steps if step.call.step_key == key and step.tool == tool), None)
 
 
-def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
+def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> _Problem | None:
     """What is wrong with an effect that a provider lists, if anything is. ``began`` is the time of the listing."""
     if effect.status is EffectStatus.PASSED_ON:
         # A later call has taken the effect over, as a capture does with a hold.
         return None
     if saga is None:
-        return _finding(FindingKind.ORPHAN, tool, effect, "no saga with this key has a history (any more)")
+        return _Problem(FindingKind.ORPHAN, "no saga with this key has a history (any more)")
 
     step = _step_with(saga, effect.key, tool.name)
     # A running saga may yet record or undo the effect. An operator who accepts a saga accepts its unknown steps too.
     if saga.running or _was_accepted(saga, step):
         return None
     if step is None:
-        return _finding(FindingKind.ORPHAN, tool, effect, f"the newest execution of saga {saga.id} has no such step")
+        return _Problem(FindingKind.ORPHAN, f"the newest execution of saga {saga.id} has no such step")
     return _check_against_step(tool, effect, saga, step, began)
 
 
 def _check_against_step(
     tool: AnyTool, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
-) -> Finding | None:
+) -> _Problem | None:
     """Compare a listed effect with its step, in a saga that is not running."""
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
@@ -237,8 +268,8 @@ def _check_against_step(
     if _is_residual(saga, step, tool) or was_undone_since_listing:
         return None
     if step.compensation is Compensation.DONE:
-        return _finding(FindingKind.LATE_FAILURE, tool, effect, "its undo was reported done, but it is still in effect")
-    return _finding(FindingKind.ORPHAN, tool, effect, f"saga {saga.id} is {saga.state} and does not keep it")
+        return _Problem(FindingKind.LATE_FAILURE, "its undo was reported done, but it is still in effect")
+    return _Problem(FindingKind.ORPHAN, f"saga {saga.id} is {saga.state} and does not keep it")
 
 
 def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
@@ -272,7 +303,7 @@ def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
     return tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
 
 
-def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Finding | None:
+def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> _Problem | None:
     """Compare an effect's amount with the step's result: its only field of type ``Money``, or else its ``total``."""
     money_field = tool.money_fields[0] if len(tool.money_fields) == 1 else "total"
     recorded = (step.result or {}).get(money_field)
@@ -283,7 +314,7 @@ def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Fi
     currency = recorded.get("currency")
     if amount == effect.amount and currency == effect.currency:
         return None
-    return _finding(FindingKind.AMOUNT_DIFFERS, tool, effect, f"the saga recorded {amount} {currency} in minor units")
+    return _Problem(FindingKind.AMOUNT_DIFFERS, f"the saga recorded {amount} {currency} in minor units")
 
 
 def _missing_effects(
@@ -324,19 +355,19 @@ def _missing(saga: RecordedSaga, step: RecordedStep) -> Finding:
     )
 
 
-def _finding(kind: FindingKind, tool: AnyTool, effect: ListedEffect, detail: str) -> Finding:
-    parts = parse_key(effect.key)
+def _finding(problem: _Problem, tool: AnyTool, effect: ListedEffect, saga_id: str | None) -> Finding:
+    parts = parse_call_key(effect.key)
     return Finding(
-        kind=kind,
+        kind=problem.kind,
         tool=tool.name,
         key=effect.key,
-        saga_id=parts.saga_id if parts else None,
+        saga_id=saga_id,
         step_no=parts.step_no if parts else None,
         id=effect.id,
         amount=effect.amount,
         currency=effect.currency,
         args=effect.args,
-        detail=detail,
+        detail=problem.detail,
     )
 
 
@@ -433,7 +464,7 @@ async def _saga_id_for_repair(client: Client, finding: Finding, saga: RecordedSa
     later, as the next turn of a conversation does after a restore.
     """
     saga_id = finding.saga_id or ""
-    key = parse_key(finding.key)
+    key = parse_call_key(finding.key)
     if key is None or not key.execution:
         return saga_id
     if saga and any(step.call.execution == key.execution for step in saga.steps):
@@ -447,8 +478,13 @@ def _reopened(finding: Finding, saga: RecordedSaga | None) -> RecordedStep:
     """The finding's step, to be undone: from the saga's history, or from the provider's listing if it has none."""
     step = _step_with(saga, finding.key, finding.tool)
     if step is None:
-        parts = parse_key(finding.key) or StepKey("", "", 1)
-        call = StepContext(**parts._asdict(), key=finding.key)
+        parts = parse_call_key(finding.key)
+        call = StepContext(
+            saga_id=finding.saga_id or "",
+            execution=parts.execution if parts else "",
+            step_no=finding.step_no or 1,
+            key=finding.key,
+        )
         return RecordedStep(
             tool=finding.tool,
             call=call,

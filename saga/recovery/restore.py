@@ -227,7 +227,7 @@ async def _hold(client: Client, saga_id: str) -> None:
         steps=slim(map(for_a_person, steps)),
         options=await inherited_options(client, saga_id, SagaOptions()),
     )
-    attributes = initial_state(start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)
+    attributes = initial_state(saga_id, start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)
     await client.start_workflow(
         ResidualsWorkflow.run,
         start,

@@ -37,6 +37,7 @@ PUBLIC = {
         workflow_saga
     """,
     "countermand.tools": """
+        derive_key
         Declared Decorator Effect EffectOptions EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
         Cell Outlook SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
     """,

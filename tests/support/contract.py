@@ -15,9 +15,11 @@ from pydantic import BaseModel
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
+from countermand.saga.model.keys import of_same_step, undo_key_of
 from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from tests.support.finishing import finish_call, poll
+from tests.support.keys import step_context
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -140,16 +142,16 @@ class _Case(Generic[ArgsT, ResultT]):
     def find(self, rule: Rule, seen: str) -> None:
         self.findings.append(Finding(tool=self.tool.name, rule=rule, seen=seen))
 
-    def call(self, suffix: str = "", attempt: int = 1) -> StepContext:
-        return StepContext(saga_id=self.saga_id, step_no=1, key=f"{self.saga_id}:1{suffix}", attempt=attempt)
+    def call(self, attempt: int = 1) -> StepContext:
+        return step_context(self.saga_id).model_copy(update={"attempt": attempt})
 
     async def forward(self, attempt: int = 1) -> ResultT:
         return await finish_call(self.tool, self.call(attempt=attempt), self.args)
 
-    async def undo(self, result: ResultT | None, suffix: str = ":undo") -> Undone:
+    async def undo(self, result: ResultT | None, suffix: str = "") -> Undone:
         if (undo := self.tool.undo) is None:
             raise TypeError("the tool has no compensation")
-        call = self.call(suffix)
+        call = self.call().model_copy(update={"key": undo_key_of(self.call().key, suffix)})
         return await poll(lambda pending: undo(call.model_copy(update={"undo_reference": pending}), self.args, result))
 
     async def probe(self) -> Probed[ResultT]:
@@ -210,11 +212,7 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
 
 async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -> None:
     key = case.call().key
-    if minted := [
-        effect
-        for effect in effects
-        if effect.key is None or not (effect.key == key or effect.key.startswith(f"{key}:"))
-    ]:
+    if minted := [effect for effect in effects if effect.key is None or not of_same_step(effect.key, key)]:
         case.find(Rule.USES_KEY, f"call.key was {key!r}, the downstream got {_shown(minted)}")
     try:
         await case.forward(attempt=2)
@@ -286,7 +284,7 @@ async def _lands_late(case: _Case[ArgsT, ResultT], first: Undone) -> None:
     """The provider may accept a call after its undo; the second check then has to remove it."""
     with suppress(ToolError):
         await case.forward()
-    await case.undo(None, ":undo" if first.effective else ":undo:again")
+    await case.undo(None, "" if first.effective else ":again")
     if (after := await case.downstream.snapshot()) != case.before:
         case.find(Rule.SECOND_CHECK, f"before the call {case.before!r}, after the second undo {after!r}")
 

@@ -84,7 +84,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     """Probe ``revoke_transaction``: look for a revocation that this very step has started."""
     saga_id = await _find_saga(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
-    if existing is None or existing.by != call.step_key:
+    if existing is None or existing.by != call.step_id:
         return Probed(ProbeAnswer.NOT_LANDED)
     if existing.report is None:
         # The revocation is still running.
@@ -109,7 +109,7 @@ async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revo
         raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
     actor = f"customer:{call.principal.user}" if call.principal.user else "user"
     try:
-        report = await revoke(activity.client(), saga_id, by=call.step_key, actor=actor, reason="cancelled by the user")
+        report = await revoke(activity.client(), saga_id, by=call.step_id, actor=actor, reason="cancelled by the user")
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error
     return _revoked(report)
@@ -130,7 +130,7 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
 
     for saga_id in earlier:
         existing = await revocation(activity.client(), saga_id)
-        if existing is not None and existing.by != call.step_key:
+        if existing is not None and existing.by != call.step_id:
             # This saga is cancelled already. One that this step is revoking is not skipped, or a retry of the step
             # would cancel a second saga.
             continue

@@ -52,6 +52,7 @@ MARKS = Table(
     Column("written", JSON, nullable=False),
     Column("amounts", JSON, nullable=False),
     Column("saga_id", _KEY, nullable=False),
+    # Here and in ``WAITS``, this is the step's id, which Countermand 0.4 also used as its key.
     Column("step_key", _KEY, nullable=False, index=True),
     Column("held", Boolean, nullable=False),
     Index("countermand_marks_held", "held", "resource"),

@@ -26,7 +26,7 @@ from sqlalchemy import ColumnElement, Connection, Row, select
 from sqlalchemy.exc import DBAPIError
 
 from countermand.saga.model.errors import ToolRefused, UndoConflict
-from countermand.saga.model.ids import parse_key
+from countermand.saga.model.ids import parse_step_id
 from countermand.saga.model.types import StepContext
 from countermand.tools.sql.bookkeeping import MARKS, WAITS, is_rejection
 from countermand.tools.sql.images import Change, Image, as_parameters, matches, only_columns, plus, row_name
@@ -121,7 +121,7 @@ def _as_row(tables: Tables, call: StepContext, mark: Mark) -> dict[str, object]:
         "written": written,
         "amounts": amounts,
         "saga_id": call.saga_id,
-        "step_key": call.step_key,
+        "step_key": call.step_id,
         "held": True,
     }
 
@@ -154,7 +154,7 @@ def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Chang
         Busy: Another saga wrote the columns and still holds its marks, so its write may yet be undone.
         UndoConflict: Another saga wrote the columns and has ended.
     """
-    own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
+    own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_id).limit(1)).first()
     if own is None or own.held:
         # The step has changed nothing, or its marks have kept other sagas away all the time.
         return
@@ -181,7 +181,7 @@ def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -
     Raises:
         Busy: The step's saga had committed and released its marks, and the undo conflicts with an open saga.
     """
-    of_this_step = MARKS.c.step_key == call.step_key
+    of_this_step = MARKS.c.step_key == call.step_id
     were_still_held = tables.connection.execute(MARKS.delete().where(of_this_step, MARKS.c.held)).rowcount > 0
     if were_still_held:
         return
@@ -254,7 +254,7 @@ def _check_queue(connection: Connection, call: StepContext, marks: Sequence[Mark
     busy = None
     queue = select(WAITS).where(WAITS.c.until > time.time()).order_by(WAITS.c.since)
     for wait in connection.execute(queue).all():
-        if wait.step_key == call.step_key:
+        if wait.step_key == call.step_id:
             break
         mark = wanted.get(wait.resource)
         if mark and wait.saga_id != call.saga_id and mark.conflicts_with(wait):
@@ -274,9 +274,9 @@ def _check_order(call: StepContext, marks: Sequence[Mark], held: _PlacedByResour
                 raise ToolRefused(f"a parallel call changed {mark.name} first: call this tool again")
 
 
-def _is_later_step(step_key: str, call: StepContext) -> bool:
-    """Whether a key is that of a step of the call's own saga, with a higher number than the call's."""
-    step = parse_key(step_key)
+def _is_later_step(step_id: str, call: StepContext) -> bool:
+    """Whether an id is that of a step of the call's own saga, with a higher number than the call's."""
+    step = parse_step_id(step_id)
     if step is None:
         return False
     is_same_saga = step.saga_id == call.saga_id and step.execution == call.execution

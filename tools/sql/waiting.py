@@ -164,7 +164,7 @@ class _Waiter:
         blockers = {*busy.holders.values(), *tables.connection.scalars(earlier)}
         tables.connection.execute(
             WAITS.insert().values(
-                step_key=self._call.step_key,
+                step_key=self._call.step_id,
                 saga_id=self._call.saga_id,
                 resource=busy.mark.resource,
                 shared=busy.mark.shared,
@@ -176,7 +176,7 @@ class _Waiter:
 
     def _dequeue(self, tables: Tables) -> None:
         """Delete the call's entry, and the expired entries that killed workers have left."""
-        own_or_expired = (WAITS.c.step_key == self._call.step_key) | (WAITS.c.until < time.time())
+        own_or_expired = (WAITS.c.step_key == self._call.step_id) | (WAITS.c.until < time.time())
         tables.connection.execute(WAITS.delete().where(own_or_expired))
 
     def _still_blocked(self, tables: Tables, busy: Busy) -> bool:

@@ -505,7 +505,7 @@ async def complete(
 ) -> int:
     """Report how a pending call or undo has ended. Repeating the command has no further effect.
 
-    Example: countermand saga complete order-7:5d41402a:2 done --result '{"receipt": 7}'
+    Example: countermand saga complete 1a2b3c4d-df8c-8f80-a227-0030a8e768ec done --result '{"receipt": 7}'
     """
     try:
         given = None if result is None else JSON_OBJECT.validate_json(result)

@@ -60,7 +60,7 @@ async def callback(site: Site, request: Request) -> Response:
     is_hint = "hint" in request.query_params
     news = {"status": "changed"} if is_hint else JSON_OBJECT.validate_json(await request.body())
     # These fields come last, so that a body can't name another step or sender.
-    completion = Completion.model_validate({**news, "key": key, "by": "callback", "signature": ""})
+    completion = Completion.model_validate({**news, "key": key, "by": "callback", "signature": "", "saga_id": ""})
     receipt = await complete(site.client, completion, site.approver)
     return JSONResponse({"receipt": receipt}, 202 if receipt == "queued" else 200)
 

@@ -14,7 +14,6 @@ from temporalio.client import Client
 from countermand.agents.context.messages import Withdrawn
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, recorded_steps
-from countermand.saga.model.ids import without_execution
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import (
     UNFINISHED,
@@ -146,8 +145,7 @@ def _approvals_by_step(report: SagaReport, last_no: int) -> dict[int, ApprovalRe
     unmatched = {request.id: request for request in report.approvals}
     by_step: dict[int, ApprovalRequest] = {}
     for step in report.steps:
-        # An approval's id is its step's key, without the part that names the saga's execution.
-        if request := unmatched.pop(without_execution(step.key), None):
+        if request := unmatched.pop(f"{report.id}:{step.no}", None):
             by_step[step.no] = request
     # An application's call becomes a step only after its approval. Until then it is shown after the last step.
     by_step.update(enumerate(unmatched.values(), start=last_no + 1))

@@ -46,7 +46,9 @@ class Shop:
     def failing_at(self, step: int) -> Generator[None]:
         """Make that step of every saga fail, after its writes but before the commit."""
         self.write(
-            f"CREATE TRIGGER failing_{step} BEFORE UPDATE ON countermand_journal WHEN NEW.key LIKE '%:{step}' "
+            f"CREATE TRIGGER failing_{step} BEFORE UPDATE ON countermand_journal "
+            # The last group of a call's key begins with the step's number.
+            f"WHEN NEW.key LIKE '%-{step:03x}0________' "
             # An integer overflow: unlike a constraint's, its error is not a refusal.
             "BEGIN SELECT abs(-9223372036854775807 - 1); END"
         )

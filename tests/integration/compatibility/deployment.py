@@ -29,10 +29,13 @@ from countermand import Countermand, Settings
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.recovery.namespace import register_search_attributes
+from countermand.saga.recovery.sagas import list_saga_ids
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.testing.servers import servers_group, until
 from tests.integration.compatibility.travel import AGENCY, CENTURY, Cancellation, agent_of, application
+from tests.support.keys import parsed, saga_among
 from tests.support.own_graphs import NO_REDIS
 
 NAMESPACE = "frozen"
@@ -83,12 +86,12 @@ async def deployed(folder: Path, temporal_host: str, *, record_runs: bool = Fals
 def undo_of(item: str) -> Cancellation:
     """The undo that the provider must get for an item that the release has booked."""
     (key,) = AGENCY.keys_of(item)
-    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=f"{key}:undo")
+    return Cancellation(item, f"reference of {item}", call_key=key, undo_key=undo_key_of(key))
 
 
-def saga_of(item: str) -> str:
+async def saga_of(client: Client, item: str) -> str:
     (key,) = AGENCY.keys_of(item)
-    return key.rsplit(":", 2)[0]
+    return parsed(key).saga_id or saga_among(key, await list_saga_ids(client))
 
 
 def write_keys(folder: Path) -> None:

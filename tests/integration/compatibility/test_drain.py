@@ -64,7 +64,7 @@ async def started_tasks(client: Client) -> dict[str, int]:
 
 async def test_an_open_saga_is_left_intact_and_the_error_says_to_drain_it(folder: Path, temporal: Temporal) -> None:
     # Any worker that took this saga's pending task would cancel the tent.
-    await temporal.client.get_workflow_handle(saga_of("tent")).cancel()
+    await temporal.client.get_workflow_handle(await saga_of(temporal.client, "tent")).cancel()
     bookings = dict(AGENCY.bookings)
     tasks = await started_tasks(temporal.client)
 
@@ -106,7 +106,9 @@ async def test_a_committed_saga_is_revoked_from_its_history(folder: Path, draine
     expected = [undo_of("hotel"), undo_of("flight")]
 
     async with deployed(folder, drained.host) as travel:
-        report = await travel.sagas.arevoke(saga_of("flight"), by="grace", reason="booked twice")
+        report = await travel.sagas.arevoke(
+            await saga_of(await travel.sagas.client(), "flight"), by="grace", reason="booked twice"
+        )
 
     assert AGENCY.cancellations == expected
     assert report.state == "compensated"

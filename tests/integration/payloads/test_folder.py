@@ -15,13 +15,14 @@ from countermand import SagaReport, SagaState
 from countermand.payloads.converter import PayloadMissing, storage_in
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.ids import RECOVER, without_execution
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.servers import until
 from tests.support.histories.files import export_histories
+from tests.support.keys import is_of_saga, parsed
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
@@ -75,8 +76,11 @@ async def test_a_saga_with_huge_results_is_revoked_and_recovered(client: Client,
     assert (revoked.state, recovered.state) == (SagaState.COMPENSATED, SagaState.COMPENSATED)
     assert [STORE.of(saga) for saga in ("committed", "lost")] == [[], []]
     # The undos received the results.
-    undone_with = {without_execution(key): sizes for key, sizes in STORE.undone_with.items()}
-    assert undone_with["committed:1"] == undone_with["lost:1"] == (0, SIZE)
+    undone_with = STORE.undone_with.items()
+    for saga in ("committed", "lost"):
+        assert [sizes for key, sizes in undone_with if is_of_saga(key, saga) and parsed(key).step_no == 1] == [
+            (0, SIZE)
+        ]
     check_files(tmp_path)
     # A history file needs no folder.
     histories = await export_histories(client, "committed")

@@ -23,7 +23,6 @@ from countermand import (
     CountermandError,
     SagaRolledBack,
     Settings,
-    StepContext,
     ToolRefused,
     ToolUnavailable,
     UndoConflict,
@@ -33,6 +32,7 @@ from countermand.tools import SagaTool, ToolDeclarationError
 from countermand.tools.files import undoable
 from tests.support.environments import ROOT
 from tests.support.file_trees import hashes
+from tests.support.keys import step_context
 from tests.support.own_graphs import settings_for
 
 
@@ -91,7 +91,7 @@ def rolled_back(sagas: Countermand, work: Callable[[], object]) -> SagaRolledBac
     return raised.value
 
 
-CALL = StepContext(saga_id="saga", step_no=1, key="saga:1")
+CALL = step_context("saga")
 
 
 class Step:

@@ -14,6 +14,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorator import compensable
+from tests.support.keys import is_of_saga
 
 
 class Bulk(Frozen):
@@ -53,7 +54,7 @@ class Store:
 
     def of(self, saga_id: str) -> list[str]:
         """The stored keys of a saga."""
-        return [key for key in self.standing if key.startswith(f"{saga_id}:")]
+        return [key for key in self.standing if is_of_saga(key, saga_id)]
 
 
 STORE = Store()

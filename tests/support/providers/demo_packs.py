@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from pydantic import BaseModel
 
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import Probed, StepContext, Undone
 from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
@@ -11,6 +12,7 @@ from order_desk.dns import RegisterDomainRoute, register_domain_route
 from order_desk.inventory import Quote, QuoteOrder, ReserveStock, quote_order, reserve_stock
 from order_desk.mail import SendConfirmation, send_confirmation
 from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
+from tests.support.keys import step_context
 
 ORDER = QuoteOrder(
     plan="medium", region="eu-west", email="ada@example.com", hostname="ada.example.dev", load_balancers=2, quantity=3
@@ -18,11 +20,11 @@ ORDER = QuoteOrder(
 
 
 def step(no: int) -> StepContext:
-    return StepContext(saga_id="session/t1", step_no=no, key=f"session/t1:{no}")
+    return step_context("session/t1", no)
 
 
 def undo_of(call: StepContext) -> StepContext:
-    return call.model_copy(update={"key": f"{call.step_key}:undo"})
+    return call.model_copy(update={"key": undo_key_of(call.step_key)})
 
 
 async def forward(tool: Declared, call: StepContext, args: BaseModel) -> BaseModel:

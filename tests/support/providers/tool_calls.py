@@ -3,18 +3,20 @@
 import uuid
 
 from countermand import Pending, Undone
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.types import StepContext
+from tests.support.keys import step_context
 
 
 def a_call() -> StepContext:
     """The first attempt at a step of a new saga."""
     saga_id = f"saga-{uuid.uuid4().hex[:12]}"
-    return StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1")
+    return step_context(saga_id)
 
 
 def undo_of(call: StepContext) -> StepContext:
     """The first attempt at a step's undo."""
-    return call.model_copy(update={"key": f"{call.step_key}:undo", "attempt": 1})
+    return call.model_copy(update={"key": undo_key_of(call.step_key), "attempt": 1})
 
 
 def finished(answer: Undone | Pending) -> Undone:

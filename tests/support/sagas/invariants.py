@@ -3,7 +3,6 @@
 from dataclasses import dataclass, field
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.ids import parse_key
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -11,6 +10,7 @@ from countermand.saga.model.types import Effect, Outcome
 from countermand.testing.servers import DEADLINE
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
+from tests.support.keys import is_of_saga, parsed
 from tests.support.sagas.scripted_saga import Script, UndoTo
 
 ENDS_WITHIN = DEADLINE
@@ -28,8 +28,7 @@ class Judge:
 
     def _no(self, key: str) -> int | None:
         """The step number of an idempotency key, or None for another saga's key."""
-        parts = parse_key(key.partition(":undo")[0])
-        return parts.step_no if parts and parts.saga_id == self.report.id else None
+        return parsed(key).step_no if is_of_saga(key, self.report.id) else None
 
     def rows(self, direction: str) -> dict[int, LedgerEntry]:
         """This saga's ledger entries by step: those of forward calls (``do``) or of undos (``undo``)."""

@@ -6,8 +6,9 @@ from typing import Any
 
 from sqlalchemy import create_engine, inspect
 
-from countermand import StepContext, Undone
+from countermand import Undone
 from countermand.tools.sql import Rows, sql_tool
+from tests.support.keys import step_context
 from tests.support.sql.shop import DATABASE, Nothing
 
 Write = Callable[[Rows], object]
@@ -56,7 +57,7 @@ async def call(write: Write, harmless: Sequence[str] = ()) -> Callable[[], Await
         return args
 
     saga_id = uuid.uuid4().hex
-    context = StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1")
+    context = step_context(saga_id)
     await tool.declaration.forward(context, Nothing())
     undo = tool.declaration.undo
     assert undo is not None

@@ -11,13 +11,13 @@ from temporalio.client import Client
 from countermand import PlannedStep, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.runs import all_steps
-from countermand.saga.model.ids import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands
+from tests.support.keys import is_of_saga
 from tests.support.providers import custom_toolset
 from tests.support.sagas.env import DemoEnv
 from tests.support.servers.namespaces import new_namespace
@@ -130,4 +130,4 @@ async def test_with_the_toolset_installed_as_an_entry_point_a_saga_is_revoked(sa
     revoked = await sagas.run("saga", "revoke", sagas.committed, PYTHONPATH=str(tmp_path))
 
     assert (revoked.out, revoked.err) == (f"{sagas.committed}: {SagaState.COMPENSATED}\n", "")
-    assert f"{sagas.committed}:1" not in map(without_execution, custom_toolset.paid_keys)
+    assert not any(is_of_saga(key, sagas.committed) for key in custom_toolset.paid_keys)

@@ -20,6 +20,7 @@ from tests.integration.compatibility.deployment import (
     undo_of,
 )
 from tests.integration.compatibility.travel import AGENCY, thread
+from tests.support.keys import call_key, parsed, saga_among
 
 
 @pytest.fixture(scope="module")
@@ -38,9 +39,9 @@ async def test_an_interrupted_run_is_resumed_and_commits_with_the_keys_of_its_sa
     state = await travel.agent.ainvoke(Command(resume="yes"), thread("to-commit"))
 
     assert AGENCY.keys_of("train") == [train]
-    assert AGENCY.keys_of("dinner") == [train.removesuffix(":1") + ":2"]
     report = await travel.sagas.areport(state)
     assert report is not None
+    assert AGENCY.keys_of("dinner") == [call_key(report.id, 2, parsed(train).execution)]
     assert report.state == "committed"
 
 
@@ -57,7 +58,7 @@ async def test_an_interrupted_run_that_fails_undoes_the_calls_of_the_release(tra
 
 async def test_a_rollback_that_had_stopped_halfway_is_finished_in_order(travel: Deployment) -> None:
     """The release had cancelled the bike, and the provider had refused to cancel the cabin."""
-    saga_id = saga_of("boat")
+    saga_id = await saga_of(await travel.sagas.client(), "boat")
     expected = [undo_of("cabin"), undo_of("boat")]
     AGENCY.cancellations.clear()
 
@@ -74,7 +75,9 @@ async def test_a_committed_saga_is_revoked_from_its_history(travel: Deployment) 
     expected = [undo_of("hotel"), undo_of("flight")]
     AGENCY.cancellations.clear()
 
-    report = await travel.sagas.arevoke(saga_of("flight"), by="grace", reason="booked twice")
+    report = await travel.sagas.arevoke(
+        await saga_of(await travel.sagas.client(), "flight"), by="grace", reason="booked twice"
+    )
 
     assert AGENCY.cancellations == expected
     assert report.state == "compensated"
@@ -83,5 +86,5 @@ async def test_a_committed_saga_is_revoked_from_its_history(travel: Deployment) 
 async def test_a_conversation_with_a_served_graph_continues(travel: Deployment) -> None:
     ending = await travel.say("chat", "book:same")
 
-    assert [key.partition(":")[0] for key in AGENCY.keys_of("tour")] == ["chat/t1", "chat/t2"]
+    assert [saga_among(key, ["chat/t1", "chat/t2"]) for key in AGENCY.keys_of("tour")] == ["chat/t1", "chat/t2"]
     assert ending == "committed"

@@ -20,6 +20,7 @@ from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
 from order_desk.pack import DEMO
 from order_desk.world.faults import Fault
+from tests.support.keys import key_pattern
 from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed
@@ -67,17 +68,17 @@ class Held:
 
 async def begin(testbed: CrashTestbed, held: Held) -> None:
     """Set the faults of a case and start its order."""
-    case, key = held.case, f"{held.saga_id}:{held.case.step}"
+    case = held.case
     if case.phase is Phase.UNDO:
         fails = MAIL if case.step == CAPTURE else CAPTURE
         operation = "mail.send" if fails == MAIL else "payments.capture"
-        await testbed.world.fault(operation, "decline", key=f"{held.saga_id}:{fails}")
+        await testbed.world.fault(operation, "decline", key=key_pattern(held.saga_id, fails))
     if case.phase is Phase.RECOVERY:
         effect = "after" if case.step == CAPTURE else "before"
-        capture_key = f"{held.saga_id}:{CAPTURE}"
+        capture_key = key_pattern(held.saga_id, CAPTURE)
         held.fault = await testbed.world.fault("payments.capture", "hang", key=capture_key, effect=effect)
     else:
-        held.fault = await _hold(testbed, held, key)
+        held.fault = await _hold(testbed, held)
     await start_order(testbed, held)
 
 
@@ -102,7 +103,7 @@ async def wait_held(testbed: CrashTestbed, batch: list[Held]) -> None:
     if batch[0].case.phase is not Phase.RECOVERY:
         return
     for held in batch:
-        held.fault = await _hold(testbed, held, f"{held.saga_id}:{held.case.step}")
+        held.fault = await _hold(testbed, held)
         await testbed.client.get_workflow_handle(held.saga_id).terminate("crash test: to be recovered")
     await _all_fired(testbed, batch, within=_RECOVER_S if len(batch) > 1 else DEADLINE)
 
@@ -143,9 +144,9 @@ def runs(execution: WorkflowExecutionDescription | None) -> bool:
     return execution is not None and execution.status is WorkflowExecutionStatus.RUNNING
 
 
-async def _hold(testbed: CrashTestbed, held: Held, key: str) -> Fault:
+async def _hold(testbed: CrashTestbed, held: Held) -> Fault:
     case = held.case
-    key = key if case.phase is Phase.FORWARD else f"{key}:undo"
+    key = key_pattern(held.saga_id, case.step, undo=case.phase is not Phase.FORWARD)
     if case.moment is Moment.BETWEEN:
         return await testbed.world.fault(case.operation, "http_429", key=key, retry_after_s=6)
     if held.draw.random() < 1 / 3:

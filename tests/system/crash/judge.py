@@ -9,6 +9,7 @@ from countermand.saga.recovery.sagas import read_saga
 from order_desk.pack import DEMO
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
+from tests.support.keys import is_of_saga, parsed
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.crash.cases import MAIL, SINGLE_ORDER, Disruption, Order, Phase
 from tests.system.crash.holding import Held, described
@@ -33,8 +34,8 @@ async def end_state(testbed: CrashTestbed, saga_id: str) -> SagaState | None:
 
 async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: State) -> list[str]:
     """The invariants that an ended order violates."""
-    mine = [entry for entry in world.ledger if (entry.key or "").startswith(f"{held.saga_id}:")]
-    active = sorted(effect.kind for effect in world.standing if effect.key.startswith(f"{held.saga_id}:"))
+    mine = [entry for entry in world.ledger if is_of_saga(entry.key, held.saga_id)]
+    active = sorted(effect.kind for effect in world.standing if is_of_saga(effect.key, held.saga_id))
     detail = await read_saga(testbed.client, held.saga_id)
     found: list[str] = []
     if detail.state is not end:
@@ -86,10 +87,10 @@ def _repeated(entries: list[LedgerEntry]) -> list[str]:
 
 def _out_of_order(entries: list[LedgerEntry]) -> list[str]:
     """I3: steps are undone in reverse order."""
-    undone = [int(_step_key(entry).rpartition(":")[2]) for entry in entries if entry.direction == "undo"]
+    undone = [parsed(entry.key).step_no for entry in entries if entry.direction == "undo"]
     return [] if undone == sorted(undone, reverse=True) else [f"I3: undone in the order {undone}"]
 
 
 def _step_key(entry: LedgerEntry) -> str:
     """The key of the step that an effect or an undo belongs to."""
-    return (entry.key or "").partition(":undo")[0]
+    return parsed(entry.key).call_key

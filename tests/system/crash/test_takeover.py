@@ -19,6 +19,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
 from tests.support.commands import Commands
+from tests.support.keys import is_of_saga
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.holding import DESK, Held, begin, start_order
 from tests.system.crash.judge import violations
@@ -100,7 +101,7 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
         ends = SagaState.COMMITTED if order.case.phase is Phase.FORWARD else SagaState.COMPENSATED
         assert (turn.saga.state, await violations(testbed, order, ends, world)) == (ends, []), turn.text
         assert turn.text.startswith("Placed: ") is (ends is SagaState.COMMITTED), turn.text
-        continued = min(one.at for one in world.ledger if one.at > killed and order.saga_id in (one.key or ""))
+        continued = min(one.at for one in world.ledger if one.at > killed and is_of_saga(one.key, order.saga_id))
         sys.stdout.write(f"{order.case.name}: {continued - killed:.1f} s\n")
         assert continued - killed < WITHIN_S, order.case.name
 

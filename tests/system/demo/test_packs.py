@@ -53,7 +53,7 @@ async def test_a_duplicate_call_has_one_effect_and_the_same_result(
     second = await forward(tool, step(9), args)
 
     assert first == second
-    assert await keys_of(world, operation) == ["session/t1:9"]
+    assert await keys_of(world, operation) == [step(9).key]
 
 
 @each_effect

@@ -11,6 +11,7 @@ from countermand.agents.turn.ending import Ending
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
+from tests.support.keys import is_of_saga
 
 BAD = '{"id": "x", "plan": "huge"}\n'
 
@@ -124,7 +125,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     driver = await commands.start("swarm", "run", str(file), "--batch", placed)
 
     async def is_running() -> bool:
-        return any((entry.key or "").startswith(f"{placed}/c:") for entry in await embedded_world.ledger())
+        return any(is_of_saga(entry.key, f"{placed}/c") for entry in await embedded_world.ledger())
 
     await until(is_running)
     driver.kill()

@@ -13,11 +13,11 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
-from countermand.saga.model.ids import without_execution
 from countermand.settings import Settings
 from countermand.testing.servers import DEADLINE, until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
+from tests.support.keys import key_pattern, parsed, saga_among
 from tests.support.toolset import SHARED
 
 DNS_STEP = 6
@@ -47,12 +47,16 @@ async def result_of(world: WorldUnderTest, batch: str, out: str) -> BatchResult:
     assert json.loads(summary)["failures"]
     lines = [LineReport.model_validate_json(line) for line in printed]
     state = await world.state()
+
+    def step_of(key: str) -> str:
+        saga_id = saga_among(key, (line.saga.id for line in lines))
+        return f"{saga_id.removeprefix(batch)}:{parsed(key).step_no}"
+
     return BatchResult(
         states={line.id: line.saga.state for line in lines},
-        effects={(one.kind, without_execution(one.key).removeprefix(batch)) for one in state.standing},
+        effects={(one.kind, step_of(one.key)) for one in state.standing},
         money={
-            without_execution(payment.capture_key).removeprefix(batch): payment.amount_captured
-            - payment.amount_refunded
+            step_of(payment.capture_key): payment.amount_captured - payment.amount_refunded
             for payment in state.payments.payments
             if payment.capture_key is not None
         },
@@ -63,7 +67,7 @@ async def fail_every_tenth_line(world: WorldUnderTest, batch: str, count: int) -
     """Have the DNS provider refuse every tenth line, after everything else was provisioned."""
     await world.reset()
     for n in range(5, count, 10):
-        await world.fault("dns.register", "decline", key=f"{batch}/h{n}:{DNS_STEP}")
+        await world.fault("dns.register", "decline", key=key_pattern(f"{batch}/h{n}", DNS_STEP))
 
 
 async def test_killing_driver_worker_and_server_does_not_change_the_result(

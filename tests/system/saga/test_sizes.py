@@ -15,13 +15,14 @@ from countermand import SagaReport, SagaState
 from countermand.operations import settled
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.ids import RECOVER, without_execution
+from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import revoke
 from countermand.testing.servers import until
+from tests.support.keys import is_of_saga, parsed
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.sagas.resetting import reset, reset_points
 from tests.support.servers.namespaces import new_namespace
@@ -141,9 +142,9 @@ async def _run_case(worker: RunningWorker, case: Case) -> None:
     else:
         assert report.state is not SagaState.NEEDS_ATTENTION
         assert STORE.of(handle.id) == []
-    undone = [int(key.rpartition(":")[2]) for key in STORE.undo_order if key.startswith(f"{handle.id}:")]
+    undone = [parsed(key).step_no for key in STORE.undo_order if is_of_saga(key, handle.id)]
     assert undone == sorted(undone, reverse=True)
-    assert all(count == 1 for key, count in STORE.effects.items() if key.startswith(f"{handle.id}:"))
+    assert all(count == 1 for key, count in STORE.effects.items() if is_of_saga(key, handle.id))
     assert len(report.model_dump_json()) < 100 * KB
     for step in report.steps[:-1]:
         if step.key in STORE.undone_with:
@@ -196,8 +197,8 @@ async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: Running
 
     assert report.state is SagaState.COMPENSATED
     assert STORE.of(saga_id) == []
-    mine = [without_execution(key) for key in STORE.undo_order if key.startswith(f"{saga_id}:")]
-    assert mine == [f"{saga_id}:{no}" for no in range(count, 0, -1)]
+    mine = [parsed(key).step_no for key in STORE.undo_order if is_of_saga(key, saga_id)]
+    assert mine == list(range(count, 0, -1))
 
 
 @pytest.mark.sampled(every=2)

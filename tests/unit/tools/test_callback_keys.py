@@ -10,10 +10,12 @@ import pytest
 from langchain_core.tools import InjectedToolArg, tool
 
 from countermand import Frozen, StepContext, compensable, restorable
+from countermand.saga.model.keys import undo_key_of
 from countermand.tools import ToolDeclarationError
+from tests.support.keys import step_context
 
-CALL = StepContext(saga_id="trip", step_no=1, key="trip:1")
-UNDO = CALL.model_copy(update={"key": f"{CALL.step_key}:undo"})
+CALL = step_context("trip")
+UNDO = CALL.model_copy(update={"key": undo_key_of(CALL.step_key)})
 
 
 class Seat(Frozen):

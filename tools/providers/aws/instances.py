@@ -1,6 +1,6 @@
 """EC2 instances: launched once for each step, and terminated.
 
-A launch sends a digest of the step's key as its client token. If the launch is repeated, EC2 returns the same
+A launch sends the step's key as its client token. If the launch is repeated, EC2 returns the same
 instances. It keeps the token until at least 24 hours after their termination, so a repeat that arrives late
 launches nothing.
 
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import is_uuid_key
 from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
@@ -190,7 +191,10 @@ def _retryable_if_not_found(refused: Refused) -> ToolRefused | ToolUnavailable:
 
 
 def _token(step: StepContext) -> str:
-    """Derive the client token from the step's key. EC2 allows at most 64 ASCII characters."""
+    """Return the client token of a step's launch."""
+    if is_uuid_key(step.step_key):
+        return step.step_key
+    # A key of Countermand 0.4 could exceed EC2's 64 characters, so its launch has sent a digest.
     return hashlib.sha256(step.step_key.encode()).hexdigest()
 
 

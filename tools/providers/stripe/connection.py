@@ -27,6 +27,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 from stripe import PaymentIntent, Refund
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import parse_key
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.toolset import bound
@@ -213,4 +214,9 @@ def metadata_of(made: PaymentIntent | Refund, field: str) -> str | None:
 
 def is_key_of_saga(key: str | None, call: StepContext) -> bool:
     """Whether a key from an object's metadata belongs to any step of the call's saga."""
-    return key is not None and key.startswith(f"{call.saga_id}:{call.execution}:")
+    # The keys are compared, since the repair of an orphan may not know its saga's id.
+    other = parse_key(key or "")
+    own = parse_key(call.key)
+    if other is None or own is None:
+        return False
+    return other.saga_digest == own.saga_digest and other.execution == own.execution

@@ -1,8 +1,8 @@
 """Stripe's idempotency keys: one effect per step, however often and however late a call is repeated.
 
 Stripe stores the first response of a key for at least 24 hours, a 500 included, and then drops the key. So a call that
-may have been made before is looked up first. And a step whose key ``k`` is stuck with a 500 continues with ``k:2``,
-``k:3`` and so on, but only if it finds no effect of the failed request.
+may have been made before is looked up first. And a step whose key is stuck with a 500 continues with a key that is
+derived from it, but only if it finds no effect of the failed request.
 Source: https://docs.stripe.com/api/idempotent_requests.
 """
 
@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import derive_key
 from countermand.tools.providers.stripe.connection import KeyReused, StoredFailure, client, with_tool_errors
 
 ResponseT = TypeVar("ResponseT")
@@ -27,7 +28,7 @@ def _keys(step_key: str) -> Iterator[str]:
     """Yield the idempotency keys of a step, in the order in which they are used."""
     yield step_key
     for number in range(2, _KEYS_PER_STEP + 1):
-        yield f"{step_key}:{number}"
+        yield derive_key(step_key, str(number))
 
 
 async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitable[ResponseT | None]]) -> ResponseT:
@@ -112,7 +113,9 @@ async def _use_up(key: str, amount: int, currency: str) -> None:
     )
     try:
         await with_tool_errors(
-            intents.cancel_async(intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": f"{key}:closed"})
+            intents.cancel_async(
+                intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": derive_key(key, "closed")}
+            )
         )
     except ToolRefused:
         # An earlier attempt canceled the intent more than 24 hours ago, so Stripe no longer replays that response.

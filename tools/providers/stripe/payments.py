@@ -20,6 +20,7 @@ from stripe import PaymentIntent
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import derive_key
 from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.policy import Money
@@ -143,7 +144,7 @@ async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> Undone:
     if intent.status == "requires_action":
         # If the challenge ends first, Stripe refuses this request, and would replay that refusal for the same key. So
         # the undo's own key is kept for the next attempt.
-        key = f"{call.key}:challenge"
+        key = derive_key(call.key, "challenge")
 
     try:
         await send_once(key, lambda key: _send_cancel(intent.id, key), lambda: _read_if_canceled(intent.id))

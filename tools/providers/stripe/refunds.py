@@ -10,6 +10,7 @@ from datetime import timedelta
 from stripe import Refund
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.keys import of_same_step
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import StepContext, Undone
 from countermand.tools.providers.stripe.connection import (
@@ -95,8 +96,7 @@ def _own_refund(refunds: Iterable[Refund], call: StepContext) -> Refund | None:
 def _is_of_another_step(refund: Refund, call: StepContext) -> bool:
     """Whether the undo of another step of the call's saga has created a refund."""
     key = metadata_of(refund, KEY_FIELD) or ""
-    is_of_this_step = key.startswith(f"{call.step_key}:")
-    return is_key_of_saga(key, call) and not is_of_this_step
+    return is_key_of_saga(key, call) and not of_same_step(key, call.step_key)
 
 
 def _pending(refund: Refund) -> Pending:

@@ -9,6 +9,7 @@ import stripe
 from pydantic import BaseModel, Field, StringConstraints, ValidationError
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring
 from countermand.saga.model.pending import Completion, Failed, Pending
 from countermand.saga.model.policy import Money
@@ -168,7 +169,7 @@ def _payment_completions(step_keys: list[str]) -> list[Completion]:
     completions: list[Completion] = []
     for key in step_keys:
         completions.append(Completion(key=key, status="changed"))
-        completions.append(Completion(key=f"{key}:undo", status="changed"))
+        completions.append(Completion(key=undo_key_of(key), status="changed"))
     return completions
 
 

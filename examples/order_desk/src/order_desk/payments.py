@@ -3,7 +3,7 @@
 from pydantic import Field
 
 from countermand import Cost, Execution, Frozen, Guarantees, Money, Monitoring, Probed, StepContext, Undone, compensable
-from countermand.tools import EffectStatus, ListedEffect
+from countermand.tools import EffectStatus, ListedEffect, derive_key
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_total
@@ -43,7 +43,7 @@ async def void_or_refund_payment(call: StepContext, _args: AuthorizePayment, _re
             raise
     # Also needed if there was nothing to void: it reports the refund of an earlier attempt whose response was lost.
     return _refunded(
-        await client.undo("payments.refund", call, UndoResult[wire.RefundAnswer], key=f"{call.key}:refund")
+        await client.undo("payments.refund", call, UndoResult[wire.RefundAnswer], key=derive_key(call.key, "refund"))
     )
 
 

@@ -13,9 +13,11 @@ from countermand import Pending, PlannedStep, SagaReport, SagaState, StepContext
 from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
 from countermand.saga import CauseKind, PendingStep, PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.servers import until
+from tests.support.keys import call_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
@@ -85,8 +87,8 @@ async def test_only_the_first_valid_completion_counts_and_a_revoke_gets_its_resu
     invalid: dict[str, dict[str, Any]] = {
         "not a result of blind_transfer": {"key": key, "status": "done", "result": {"receipt": "seven"}},
         "another reference": {"key": key, "reference": "tr_2", **PAID},
-        "no saga has a step": {"key": f"{order.handle.id}:00000000:2", **PAID},
-        "not being undone": {"key": f"{key}:undo", "status": "done"},
+        "no saga has a step": {"key": call_key(order.handle.id, 2), **PAID},
+        "not being undone": {"key": undo_key_of(key), "status": "done"},
     }
     for error, news in invalid.items():
         with pytest.raises(InvalidCompletion, match=error):

@@ -21,6 +21,7 @@ from order_desk.payments import CapturePayment, capture_payment
 from order_desk.world import catalogue
 from order_desk.world.control import State
 from order_desk.world.models.inventory import QuoteRequest
+from tests.support.keys import saga_among
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, ORDER, QUOTE, RESERVE, calls
 from tests.support.sagas.env import DemoEnv, Talk
 
@@ -152,13 +153,13 @@ def guess_ids(session: str, order: SagaReport) -> dict[str, str]:
     }
 
 
-def conversation_of(key: str | None) -> str:
-    """The conversation whose call had this key."""
-    return (key or "").partition("/")[0]
-
-
-def assert_separate(state: State) -> None:
+def assert_separate(state: State, sessions: list[str]) -> None:
     """Assert that every effect is on a thing of the same conversation."""
+    turns = [f"{session}/t{turn}" for session in sessions for turn in (1, 2)]
+
+    def conversation_of(key: str | None) -> str:
+        return saga_among(key, turns).partition("/")[0]
+
     makers = {entry.id: conversation_of(entry.key) for entry in reversed(state.ledger) if entry.direction == "do"}
     assert [entry for entry in state.ledger if conversation_of(entry.key) != makers[entry.id]] == []
     clusters = {cluster.id: conversation_of(cluster.key) for cluster in state.cloud.clusters}
@@ -204,8 +205,9 @@ class Customer:
 async def test_two_conversations_that_swap_ids_never_touch_each_others_things(
     saga_env: DemoEnv, script: Script, first: Plan, second: Plan
 ) -> None:
+    await saga_env.world.reset()
     one, other = (Customer(saga_env.chat(), script, asyncio.Future()) for _ in range(2))
 
     await asyncio.gather(one.converse(first, other), other.converse(second, one))
 
-    assert_separate(await saga_env.world.state())
+    assert_separate(await saga_env.world.state(), [one.talk.chat.session, other.talk.chat.session])

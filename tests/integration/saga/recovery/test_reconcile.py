@@ -1,3 +1,4 @@
+import uuid
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
@@ -6,6 +7,7 @@ from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.ids import RECOVER, RESIDUALS
+from countermand.saga.model.keys import saga_digest
 from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile, repair
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
@@ -14,6 +16,7 @@ from countermand.saga.recovery.undo_saga import UndoSaga, revoke
 from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect
+from tests.support.keys import EXECUTION, call_key, is_of_saga, key_pattern, parsed
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
@@ -31,34 +34,36 @@ async def committed_orders(env: DemoEnv, number: int) -> list[str]:
 
 
 async def stray_reservation(env: DemoEnv, stray: str, _good: str) -> None:
-    await env.world.call("inventory.reserve", f"{stray}:2", plan="small", reference="quote-1")
+    await env.world.call("inventory.reserve", call_key(stray, 2), plan="small", reference="quote-1")
 
 
 async def stray_hold(env: DemoEnv, stray: str, _good: str) -> None:
-    await env.world.call("payments.authorize", f"{stray}:3", amount=100, currency="eur")
+    await env.world.call("payments.authorize", call_key(stray, 3), amount=100, currency="eur")
 
 
 async def stray_charge(env: DemoEnv, stray: str, _good: str) -> None:
-    held = await env.world.call("payments.authorize", f"{stray}:3", amount=100, currency="eur")
-    await env.world.call("payments.capture", f"{stray}:8", payment_id=held["id"])
+    held = await env.world.call("payments.authorize", call_key(stray, 3), amount=100, currency="eur")
+    await env.world.call("payments.capture", call_key(stray, 8), payment_id=held["id"])
 
 
 async def stray_cluster(env: DemoEnv, stray: str, _good: str) -> None:
-    await env.world.call("cloud.create_cluster", f"{stray}:4", plan="small", region="eu-west")
+    await env.world.call("cloud.create_cluster", call_key(stray, 4), plan="small", region="eu-west")
 
 
 async def load_balancer_of_no_step(env: DemoEnv, _stray: str, good: str) -> None:
     clusters = (await env.world.state()).cloud.clusters
-    cluster_id = next(cluster.id for cluster in clusters if cluster.key.startswith(f"{good}:"))
-    await env.world.call("cloud.create_load_balancer", f"{good}:77", cluster_id=cluster_id)
+    cluster = next(cluster for cluster in clusters if is_of_saga(cluster.key, good))
+    await env.world.call(
+        "cloud.create_load_balancer", call_key(good, 77, parsed(cluster.key).execution), cluster_id=cluster.id
+    )
 
 
 async def stray_route(env: DemoEnv, stray: str, _good: str) -> None:
-    await env.world.call("dns.register", f"{stray}:7", name=f"{stray}.example.dev", values=["198.18.0.1"])
+    await env.world.call("dns.register", call_key(stray, 7), name=f"{stray}.example.dev", values=["198.18.0.1"])
 
 
 async def stray_mail(env: DemoEnv, stray: str, _good: str) -> None:
-    await env.world.call("mail.send", f"{stray}:9", to=["ada@example.com"], subject="?", body="?")
+    await env.world.call("mail.send", call_key(stray, 9), to=["ada@example.com"], subject="?", body="?")
 
 
 async def foreign_key(env: DemoEnv, stray: str, _good: str) -> None:
@@ -67,7 +72,9 @@ async def foreign_key(env: DemoEnv, stray: str, _good: str) -> None:
 
 async def terminated_saga(env: DemoEnv, stray: str, _good: str) -> None:
     """A saga that was terminated while it waited to authorise: its reservation remains."""
-    fault = await env.world.fault("payments.authorize", "http_429", key=f"{stray}:{AUTHORIZE}", retry_after_s=3600)
+    fault = await env.world.fault(
+        "payments.authorize", "http_429", key=key_pattern(stray, AUTHORIZE), retry_after_s=3600
+    )
     plan = Plan(steps=order_plan(f"{stray}.example.dev"))
     handle = await env.client.start_workflow(PlannedSaga.run, plan, id=stray, task_queue=env.task_queue)
     await until(lambda: env.world.fired(fault))
@@ -122,10 +129,11 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
 
     repairs = await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)
 
-    assert (repairs.recovered, set(repairs.held), repairs.by_hand) == ((terminated,), {stray, good}, ())
+    unknown = f"unknown-{saga_digest(stray)}:{EXECUTION}"
+    assert (repairs.recovered, set(repairs.held), repairs.by_hand) == ((terminated,), {unknown, good}, ())
     await isolated_env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{terminated}").result()
     assert (await read_saga(isolated_env.client, good)).state is SagaState.NEEDS_ATTENTION
-    for saga_id, step in ((stray, 2), (good, 77)):
+    for saga_id, step in ((unknown, 2), (good, 77)):
         retry = Decision(step_no=step, choice=Choice.RETRY, by="grace")
         assert (await decide(isolated_env.client, saga_id, retry)).settled
     assert await isolated_env.world.active_effects() == before
@@ -140,7 +148,8 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
 async def test_the_effect_of_a_lost_execution_is_not_added_to_the_saga_with_its_id(isolated_env: DemoEnv) -> None:
     (good,) = await committed_orders(isolated_env, 1)
     client, before = isolated_env.client, await isolated_env.world.active_effects()
-    await stray_reservation(isolated_env, lost := f"{good}:0badf00d", good)
+    await stray_reservation(isolated_env, good, good)
+    lost = f"{good}:{EXECUTION}"
 
     repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
 
@@ -156,6 +165,19 @@ async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(i
     found = await findings(isolated_env)
 
     assert [(one.kind, one.key) for one in found] == [(FindingKind.MISSING, await key_of(isolated_env, good, 7))]
+
+
+async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_0_4_is(isolated_env: DemoEnv) -> None:
+    foreign = {str(uuid.uuid4()), call_key("stray", 2)[:-8] + "00000000"}
+    for key in (*foreign, f"old:{EXECUTION}:2"):
+        await isolated_env.world.call("inventory.reserve", key, plan="small", reference="quote-1")
+    client = isolated_env.client
+
+    repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
+
+    assert (set(repairs.by_hand), repairs.held) == (foreign, (f"old:{EXECUTION}",))
+    await decide(client, repairs.held[0], Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    assert {effect.key for effect in await isolated_env.world.active_effects()} == foreign
 
 
 async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:

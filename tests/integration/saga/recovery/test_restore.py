@@ -27,6 +27,7 @@ from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaI
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.keys import call_key
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds
 from tests.support.servers.namespaces import new_namespace
@@ -63,8 +64,8 @@ async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unk
         saga_id = await half_an_order(env)
         with pytest.raises(CountermandError, match="still serves the task queue"):
             await check_no_workers(env.client, "another")
-    key = (await read_recorded_step(env, saga_id, RESERVE)).call.step_key.removesuffix(str(RESERVE))
-    await env.world.call("cloud.create_cluster", f"{key}{CLUSTER}", plan="small", region="eu-west", reference="q")
+    key = call_key(saga_id, CLUSTER, (await read_recorded_step(env, saga_id, RESERVE)).call.execution)
+    await env.world.call("cloud.create_cluster", key, plan="small", region="eu-west", reference="q")
 
     await check_no_workers(env.client, env.task_queue)
     assert (await hold_everything(env.client)).sagas == (saga_id,)

@@ -9,6 +9,7 @@ from temporalio.client import Client
 
 from countermand import Plan, PlannedStep, SagaState, Trust, compensable, irreversible, read_only
 from countermand.saga import PlannedSaga
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from countermand.tools import ToolDeclarationError
@@ -72,7 +73,7 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
     key = report.steps[1].key
     assert report.state is SagaState.COMPENSATED
     assert report.steps[1].compensation is Compensation.DONE
-    assert SHOP.ledger == [(key, "do"), (f"{key}:undo", "undo")]
+    assert SHOP.ledger == [(key, "do"), (undo_key_of(key), "undo")]
     assert SHOP.paid == {}
 
 

@@ -28,6 +28,7 @@ from countermand import (
     compensable,
     read_only,
 )
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import JsonObject, Outcome
@@ -92,7 +93,7 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv
     key = report.steps[0].key
     assert report.state is SagaState.COMPENSATED
     assert ended(report.steps[0]) == ("charge", Outcome.DONE, Compensation.DONE)
-    assert shop.ledger == [(key, "do"), (f"{key}:undo", "undo")]
+    assert shop.ledger == [(key, "do"), (undo_key_of(key), "undo")]
     assert shop.paid == {}
 
 
@@ -282,7 +283,7 @@ async def test_an_undo_gets_the_given_arguments_by_name_and_the_keys_in_any_spel
 
     assert received[:2] == [
         {"from": "A", "note": None, "idempotencyKey": key},
-        {"from": "A", "note": None, "originalKey": key, "Idempotency-Key": f"{key}:undo"},
+        {"from": "A", "note": None, "originalKey": key, "Idempotency-Key": undo_key_of(key)},
     ]
 
 

@@ -15,6 +15,7 @@ from countermand import SagaState, compensable
 from countermand.agents import ServedGraph
 from countermand.agents.conversation.client import ToolNotServed
 from countermand.agents.turn.messages import TurnResult
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JsonObject, StepContext
@@ -138,7 +139,7 @@ async def test_a_camel_cased_call_is_undone_by_its_key(desk: DemoEnv, script: Sc
 
     key = result.saga.steps[0].key
     assert result.saga.state is SagaState.COMPENSATED
-    assert received[-1] == ("f_refund", {"original_key": key, "idempotency_key": f"{key}:undo"})
+    assert received[-1] == ("f_refund", {"original_key": key, "idempotency_key": undo_key_of(key)})
 
 
 class Careless(BaseModel):

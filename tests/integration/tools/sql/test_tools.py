@@ -10,11 +10,13 @@ from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.contract import check_tool
 from tests.support.databases_under_test import DatabaseUnderTest
+from tests.support.keys import step_context
 from tests.support.sql import calls as sql_calls
 from tests.support.sql.shop import DATABASE, Nothing, Rework, Sell, Sold, fill, list_stock, rework, sell
 
@@ -23,12 +25,12 @@ CALLS = count(1)
 
 def new_call() -> StepContext:
     number = next(CALLS)
-    return StepContext(saga_id=f"s{number}", step_no=1, key=f"s{number}:1")
+    return step_context(f"s{number}")
 
 
 async def undo(tool: Declared, call: StepContext, args: BaseModel) -> bool:
     assert tool.declaration.undo is not None
-    undone = await tool.declaration.undo(call.model_copy(update={"key": f"{call.key}:undo"}), args, None)
+    undone = await tool.declaration.undo(call.model_copy(update={"key": undo_key_of(call.key)}), args, None)
     return undone.effective
 
 
@@ -98,7 +100,7 @@ async def test_calls_on_one_row_are_undone_latest_first(shop: DatabaseUnderTest)
         await sell.declaration.forward(call, args)
     (first, second), (one, other) = calls, calls.values()
 
-    with pytest.raises(ToolRefused, match=f"items 1 was changed since by {second.key}"):
+    with pytest.raises(ToolRefused, match=f"items 1 was changed since by {second.step_id}"):
         await undo(sell, first, one)
     assert await undo(sell, second, other)
     assert await undo(sell, first, one)

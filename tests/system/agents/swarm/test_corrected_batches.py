@@ -18,6 +18,7 @@ from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.served import ServedGraph
 from countermand.testing.servers import until
+from tests.support.keys import saga_among
 from tests.support.models.desks import PARTIAL_ORDERS
 from tests.support.sagas.env import DemoEnv
 
@@ -70,7 +71,8 @@ class NamedBatch:
     async def charges(self) -> Counter[str]:
         """How often money was captured, by line."""
         captures = [one for one in await self.env.world.ledger() if one.operation == "payments.capture"]
-        return Counter((one.key or "").removeprefix(f"{self.id}/").partition(":")[0] for one in captures)
+        sagas = [run.id async for run in self.env.client.list_workflows(f"WorkflowId STARTS_WITH '{self.id}/'")]
+        return Counter(saga_among(one.key, sagas).removeprefix(f"{self.id}/") for one in captures)
 
 
 @pytest.fixture

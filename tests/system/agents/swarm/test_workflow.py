@@ -24,9 +24,11 @@ from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.ids import SWARM
+from countermand.saga.model.keys import saga_digest
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.keys import parsed
 from tests.support.models.desks import PARTIAL_ORDERS
 from tests.support.sagas.env import DemoEnv
 
@@ -98,11 +100,11 @@ def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:
 
 
 async def captured_by_saga(world: WorldUnderTest) -> Counter[str]:
-    """The money that was captured and not refunded, by the saga that captured it."""
+    """The money that was captured and not refunded, by the digest of the saga that captured it."""
     money: Counter[str] = Counter()
     for payment in (await world.state()).payments.payments:
         if payment.capture_key is not None:
-            money[payment.capture_key.partition(":")[0]] += payment.amount_captured - payment.amount_refunded
+            money[parsed(payment.capture_key).saga_digest] += payment.amount_captured - payment.amount_refunded
     return money
 
 
@@ -117,10 +119,10 @@ async def check_against_world(swarm: Batch, status: SwarmStatus, ended: list[End
         saga = (await swarm.result(one.place)).saga
         assert saga.state == one.state
         if saga.state is SagaState.COMMITTED:
-            committed.add(saga.id)
+            committed.add(saga_digest(saga.id))
         residual.update(left.key for left in saga.residuals)
     world = await swarm.env.world.state()
-    orphans = [effect for effect in world.standing if effect.key.partition(":")[0] not in committed]
+    orphans = [effect for effect in world.standing if parsed(effect.key).saga_digest not in committed]
     assert {effect.key for effect in orphans} <= residual
     stands = await captured_by_saga(swarm.env.world)
     net = Counter(status.taken)

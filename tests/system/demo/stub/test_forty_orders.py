@@ -5,6 +5,7 @@ import re
 
 from order_desk.inventory import QuoteOrder
 from order_desk.world.control import State
+from tests.support.keys import is_of_saga
 from tests.support.sagas.env import DemoEnv
 from tests.unit.demo.stub.test_orders import IN_TURNS, ONE_SENTENCE
 
@@ -22,7 +23,7 @@ async def place(env: DemoEnv, texts: tuple[str, ...], hostname: str) -> str:
 
 def placed(state: State, saga_id: str) -> QuoteOrder | None:
     """The order that matches a saga's active effects; None if there are none."""
-    active = {effect.id for effect in state.standing if effect.key.startswith(f"{saga_id}:")}
+    active = {effect.id for effect in state.standing if is_of_saga(effect.key, saga_id)}
     if not active:
         return None
     (cluster,) = (one for one in state.cloud.clusters if one.id in active)

@@ -14,6 +14,7 @@ from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.sagas import read_saga
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.keys import parsed
 from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import Call, SagaRunner, call
 from tests.support.shared_cases import read_json
@@ -118,7 +119,7 @@ async def test_the_status_during_a_rollback_matches_the_worlds_ledger(runner: Sa
         handle = runner.client.get_workflow_handle(runner.started[-1])
         status: SagaReport = await handle.query("countermand.status", result_type=SagaReport)
         undone = [row for row in await runner.world.ledger() if row.direction == "undo"]
-        seen.append((status, [int((row.key or "").split(":")[2]) for row in undone]))
+        seen.append((status, [parsed(row.key).step_no for row in undone]))
 
     await runner.run(*trip("D"), acts={"2 undo begins": look})
 

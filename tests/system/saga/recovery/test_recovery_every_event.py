@@ -21,6 +21,7 @@ from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
+from tests.support.keys import is_of_saga, key_pattern
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.sagas.resetting import reset, reset_points
@@ -43,7 +44,7 @@ async def begin_committed(env: DemoEnv) -> Handle:
 
 async def begin_compensated(env: DemoEnv) -> Handle:
     saga_id = env.new_id("order")
-    await env.world.fault("payments.capture", "decline", key=f"{saga_id}:{CAPTURE}")
+    await env.world.fault("payments.capture", "decline", key=key_pattern(saga_id, CAPTURE))
     plan = Plan(steps=order_plan(f"{saga_id}.example.dev"))
     return await env.client.start_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
 
@@ -98,10 +99,10 @@ async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState
     await until(late)
     state = await env.world.state()
     for saga_id, end in ends:
-        standing = sorted(effect.kind for effect in state.standing if effect.key.startswith(f"{saga_id}:"))
+        standing = sorted(effect.kind for effect in state.standing if is_of_saga(effect.key, saga_id))
         assert standing == (sorted(EFFECTS) if end is SagaState.COMMITTED else []), (saga_id, end)
         assert end in {SagaState.COMMITTED, SagaState.COMPENSATED}
-        keys = [entry.key for entry in state.ledger if entry.key and entry.key.startswith(f"{saga_id}:")]
+        keys = [entry.key for entry in state.ledger if entry.key and is_of_saga(entry.key, saga_id)]
         assert len(keys) == len(set(keys))
 
 

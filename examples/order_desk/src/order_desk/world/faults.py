@@ -4,12 +4,11 @@ Faults are stored in the database and survive a restart, except those that a con
 """
 
 import random
-import re
 from http import HTTPStatus
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
-from sqlalchemy import ForeignKey, delete, or_, select
+from sqlalchemy import ForeignKey, delete, literal, or_, select
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from order_desk.world.database import Base
@@ -39,7 +38,7 @@ class FaultRequest(WireModel):
     It fires from the ``nth`` matching call on (default: the first), at most ``times`` times (default: once if ``nth``
     is given, otherwise unlimited), and each time with the given ``probability``, drawn from ``seed``. ``before``: the
     call has no effect. ``after``: the call has its effect, but its response is replaced or lost. With a ``key``, only
-    calls with that idempotency key match; it may omit the execution, which is not known in advance: ``order-7:3``.
+    calls with that idempotency key match; ``*`` stands for any part that is not known in advance.
     ``stale``, for reads of the simulated wires: the response omits what was
     created in the last ``delay_s`` seconds.
     """
@@ -151,17 +150,12 @@ def operations(session: Session) -> set[str]:
     return set(session.scalars(select(FaultRow.operation)))
 
 
-def without_execution(key: str) -> str:
-    """A step's key as it is in every execution of its saga: ``order-7:3`` for ``order-7:1a2b3c4d:3``."""
-    return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
-
-
 def due(session: Session, operation: str, key: str) -> Fault | None:
     """The fault that hits this call: the oldest one due. All matching faults count the call."""
     hit: FaultRow | None = None
     matching = (
         FaultRow.operation == operation,
-        or_(FaultRow.key.is_(None), FaultRow.key.in_([key, without_execution(key)])),
+        or_(FaultRow.key.is_(None), literal(key).bool_op("GLOB")(FaultRow.key)),
     )
     for row in session.scalars(select(FaultRow).where(*matching).order_by(FaultRow.id)):
         row.seen += 1

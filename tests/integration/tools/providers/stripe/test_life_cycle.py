@@ -23,6 +23,7 @@ from countermand.tools.providers.stripe.tools import (
     hold_card_payment,
 )
 from order_desk.testing import WorldUnderTest
+from tests.support.keys import is_of_saga
 from tests.support.providers.slow_bank import awaited
 from tests.support.providers.tool_calls import a_call
 from tests.support.sagas.env import DemoEnv
@@ -143,4 +144,6 @@ async def test_an_old_payment_is_listed_if_its_refund_has_failed(
     await saga_env.world.advance_clock(20 * 86_400)
     monkeypatch.setattr(payments, "time", SimpleNamespace(time=lambda: time.time() + 20 * 86_400))
 
-    assert [(paid.id in effect.key, effect.amount) for effect in await payments.list_captures()] == [(True, 5000)]
+    assert [(is_of_saga(effect.key, paid.id), effect.amount) for effect in await payments.list_captures()] == [
+        (True, 5000)
+    ]

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.keys import derive_key, undo_key_of
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing.servers import until
@@ -88,7 +89,7 @@ async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_
     held = await hold_card_payment.declaration.forward(again(call), args)
     assert await hold_card_payment.declaration.forward(again(again(call)), args) == held
     assert await world.fired(fault) == 1
-    assert [one.key for one in await world.ledger()] == [f"{call.key}:2"]
+    assert [one.key for one in await world.ledger()] == [derive_key(call.key, "2")]
     assert finished(await release_card_payment(undo_of(call), args, None)).effective
 
 
@@ -122,7 +123,7 @@ async def test_disputed_and_refunded_payments_are_told_apart() -> None:
     args, first = await a_capture(), a_call()
     captured = await capture_card_payment.declaration.forward(first, args)
     await refund_card_payment(undo_of(first), args, captured)
-    by_hand = first.model_copy(update={"key": f"{first.step_key}:undo:by-hand"})
+    by_hand = first.model_copy(update={"key": undo_key_of(first.step_key, ":by-hand")})
     undone = finished(await refund_card_payment(by_hand, args, captured))
     assert (undone.effective, undone.detail) == (False, "it was already refunded")
 
