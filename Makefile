@@ -64,7 +64,7 @@ web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own serv
 
 # Servers of its own, because running ones have a worker without these toolsets.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_TOOLS=order_desk.order_real:TOOLSET,order_desk.simulated_accounts:ACCOUNTS \
+	@COUNTERMAND_APP=order_desk.simulated_accounts:SIMULATED \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.

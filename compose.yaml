@@ -25,7 +25,7 @@ x-countermand: &countermand
     - path: ${APPLICATION:?run deploy/init.py in the folder of your application, and Compose in the folder it creates}/.env
       required: false
   environment:
-    COUNTERMAND_GRAPH: ${GRAPH:-}
+    COUNTERMAND_APP: ${GRAPH:-}
     COUNTERMAND_TEMPORAL_HOST: temporal:7233
     COUNTERMAND_NAMESPACE: production-transactions
     COUNTERMAND_SECRETS_FOLDER: /run/secrets

@@ -183,7 +183,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     folders = filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
-    os.environ.update(COUNTERMAND_TOOLS="waiting:TOOLSET", PYTHONPATH=os.pathsep.join(folders))
+    os.environ.update(COUNTERMAND_APP="waiting:TOOLSET", PYTHONPATH=os.pathsep.join(folders))
     figures = asyncio.run(measure(200, 5) if options.quick else measure(2000, 25))
     print(json.dumps(figures, indent=None if options.json else 2))
 

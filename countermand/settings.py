@@ -43,7 +43,7 @@ OF_BEHAVIOUR = frozenset(
 )
 """The settings that control how sagas behave. Others may name a server, a database or a person."""
 
-_OF_CODE = frozenset({"graph", "tools", "build_id", "drain_seconds", "record_runs"})
+_OF_CODE = frozenset({"app", "build_id", "drain_seconds", "record_runs"})
 """The settings that name the user's code, and say how it is run."""
 
 _OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
@@ -249,6 +249,21 @@ def _confined(given: dict[str, object]) -> dict[str, object]:
     return kept | {"state_folder": folder}
 
 
+def _one_name(app: str) -> str:
+    if "," in app:
+        raise ValueError("name one object; combine several toolsets with Toolset(first, second)")
+    return app
+
+
+def _reject_removed(given: dict[str, object]) -> None:
+    """Raise ``SettingsInvalid`` for a removed setting. Ignoring it would start a worker without the user's tools."""
+    for name in ("tools", "graph"):
+        variable = f"{PREFIX}{name.upper()}"
+        # An unknown variable of ``.env`` is given under its whole name.
+        if os.environ.get(variable) or given.get(name) or given.get(variable.lower()):
+            raise SettingsInvalid(f"{variable} was removed: unset it, and name your application in {PREFIX}APP")
+
+
 class Settings(BaseSettings):
     """Settings from arguments, ``COUNTERMAND_*`` variables or ``.env``; docs/reference/settings.md lists them.
 
@@ -327,11 +342,11 @@ class Settings(BaseSettings):
     model_prices: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None, description="A YAML file of model prices; it overrides the list prices."
     )
-    graph: str = Field(
+    app: Annotated[str, AfterValidator(_one_name)] = Field(
         default="",
-        description="The graph that commands serve and take tools from: `app:agent`, or its name in `langgraph.json`.",
+        description="The application that commands use: a graph (`app:agent`, or its name in `langgraph.json`), "
+        "a `Countermand` or a `Toolset`.",
     )
-    tools: str = Field(default="", description="Your toolsets as `module:attribute`, comma-separated.")
     sandbox: SandboxName = Field(
         default="vm",
         description="What separates the scripts of the tool `run_script` from the worker: `vm`, "
@@ -395,6 +410,7 @@ class Settings(BaseSettings):
     @model_validator(mode="wrap")
     @classmethod
     def _load(cls, given: dict[str, object], handler: ModelWrapValidatorHandler[Self]) -> Self:
+        _reject_removed(given)
         try:
             return handler(_with_profile(_confined(given)))
         except ValidationError as error:

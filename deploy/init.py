@@ -59,7 +59,7 @@ def new_secrets() -> dict[str, str]:
 
 
 def only_graph(application: Path) -> str:
-    """The graph to serve if none is named; empty for an application that has a toolset instead."""
+    """The graph to serve if none is named; empty if the application's own Compose file decides."""
     if (project := application / "langgraph.json").is_file():
         try:
             names = [*json.loads(project.read_bytes())["graphs"]]
@@ -100,7 +100,7 @@ def main(application: Path, graph: str) -> None:
     }
     (folder / ".env").write_text("".join(f"{key}='{value}'\n" for key, value in variables.items()), "utf-8")
     print(
-        f"Created {FOLDER} for {graph or 'your toolsets'}. Back it up: without its keys, no stored saga can be undone."
+        f"Created {FOLDER} for {graph or 'your toolset'}. Back it up: without its keys, no stored saga can be undone."
     )
     print(f"Next: cd {FOLDER} && docker compose up --build --wait")
     print("Then open http://localhost:8720, and sign in with the content of secrets/admin_token.")

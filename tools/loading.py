@@ -1,11 +1,9 @@
-"""Imports the toolsets that commands use.
+"""Imports the toolset that commands and the workers of the settings' task queue use.
 
-Commands such as ``chat`` and ``swarm`` know no application. A toolset gives them one::
+``COUNTERMAND_APP`` names a graph, a ``Countermand``, or a toolset that has no task queue of its own::
 
     TOOLS = Toolset(book, cancel, graph="app:agent")    # in app.py
-    COUNTERMAND_TOOLS=app:TOOLS countermand chat
-
-An installed package can name its toolset in an entry point instead. ``load_tools`` combines all of these.
+    COUNTERMAND_APP=app:TOOLS countermand chat
 """
 
 import pkgutil
@@ -22,36 +20,59 @@ if TYPE_CHECKING:  # loading it takes a second
     from langgraph.pregel import Pregel
 
 
-ENTRY_POINTS = "countermand.tools"
-"""The entry-point group in which an installed package names its toolset."""
-
-_VARIABLE = "COUNTERMAND_TOOLS"
-_FALLBACK = "fallback"
-"""The name of an entry point that is loaded only if there is no other toolset. The demo's package uses it."""
+APP_VARIABLE = "COUNTERMAND_APP"
 
 
-def load_tools(names: str = "") -> Toolset:
-    """Combine the named toolsets, those of installed packages and the built-in tools, as the commands do.
+def load_tools(app: str = "") -> Toolset:
+    """Return the built-in tools and those of a toolset or a ``Countermand``, as the commands do.
 
     Args:
-        names: ``module:attribute`` of each ``Toolset``, comma-separated, as in ``COUNTERMAND_TOOLS``.
+        app: As in ``COUNTERMAND_APP``; by default the demo, if it is installed. A graph adds no tools here, because
+            only the workers of its own application serve them.
 
     Raises:
-        ToolDeclarationError: A name can't be imported or is not a toolset, or two toolsets conflict.
+        ToolDeclarationError: It can't be imported.
     """
-    # For each toolset's name, where it was given. Error messages cite that.
-    sources = {name.strip(): _VARIABLE for name in names.split(",") if name.strip()}
-    installed = entry_points(group=ENTRY_POINTS)
-    for entry in installed:
-        if entry.name != _FALLBACK:
-            sources.setdefault(entry.value, f"entry point {entry.name!r}")
+    name = app or default_toolset()
+    if not is_import_name(name):
+        return Toolset(BUILTIN)
+    # Only the user's own setting may refer to a module in the current folder.
+    named = import_named(name, APP_VARIABLE if app else "the demo", local=bool(app))
+    toolset = _toolset_of(named)
+    if toolset is None:
+        return Toolset(BUILTIN)
+    # ``declared`` includes the tools of ``add`` and ``wrap``, for which a worker needs activities too.
+    return Toolset(BUILTIN, toolset, *toolset.declared)
 
-    fallbacks = [entry for entry in installed if entry.name == _FALLBACK]
-    if fallbacks and not sources:
-        sources[fallbacks[0].value] = f"entry point {_FALLBACK!r}"
 
-    toolsets = [_load(name, source) for name, source in sources.items()]
-    return Toolset(BUILTIN, *toolsets)
+def default_toolset() -> str:
+    """The name of the demo's toolset if that is installed, and otherwise that of the built-in tools."""
+    for entry in entry_points(group="countermand.tools", name="fallback"):
+        return entry.value
+    return "countermand.tools.builtin.toolset:BUILTIN"
+
+
+def is_import_name(app: str) -> bool:
+    """Whether an application is named as ``module:attribute``, and not by a file or as in ``langgraph.json``."""
+    return ":" in app and ".py:" not in app
+
+
+def may_have_toolset(app: str) -> bool:
+    """Whether another process should import an application for ``load_tools``. This imports nothing itself."""
+    if not is_import_name(app):
+        return False
+    module, _, attribute = app.partition(":")
+    if module in sys.modules:
+        return _toolset_of(getattr(sys.modules[module], attribute, None)) is not None
+    # An import of the running script could repeat its effects.
+    script = getattr(sys.modules["__main__"], "__file__", None) or ""
+    return Path(script).stem != module.rpartition(".")[2]
+
+
+def _toolset_of(named: object) -> Toolset | None:
+    # A ``Countermand`` has its toolset in ``tools``.
+    toolset = getattr(named, "tools", named)
+    return toolset if isinstance(toolset, Toolset) else None
 
 
 def load_graph(tools: Toolset) -> "Pregel[Any, Any, Any, Any]":
@@ -83,16 +104,3 @@ def import_named(name: str, source: str, *, local: bool = True) -> object:
         # Third-party code can raise anything; report it together with the setting that named the module.
         reason = f"{error}" if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
         raise ToolDeclarationError(f"{source} names {name!r}, which can't be imported: {reason}") from error
-
-
-def _load(name: str, source: str) -> Toolset:
-    """Import a toolset. Only a name from the user's own setting may refer to a module in the current folder."""
-    named = import_named(name, source, local=source == _VARIABLE)
-    # The name may also be that of a ``Countermand`` object, which has its toolset in ``tools``.
-    toolset = getattr(named, "tools", named)
-    if not isinstance(toolset, Toolset):
-        raise ToolDeclarationError(
-            f"{source} names {name!r}, which is not a Toolset: define TOOLS = Toolset(...) in the module, "
-            f"and name it as {name.partition(':')[0]}:TOOLS"
-        )
-    return toolset

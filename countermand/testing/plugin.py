@@ -72,11 +72,11 @@ def _offline_models() -> Generator[None]:
 
 @pytest.fixture(scope="session")
 def toolset() -> "Toolset":
-    """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
+    """The tools to serve: those of ``COUNTERMAND_APP``, unless your ``conftest.py`` overrides it."""
     from countermand.settings import Settings
     from countermand.tools.loading import load_tools
 
-    return load_tools(Settings().tools)
+    return load_tools(Settings().app)
 
 
 @pytest.fixture

@@ -51,12 +51,12 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
     """A client of Temporal's real dev server, in memory, on a free port.
 
     Args:
-        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_TOOLS`` names.
+        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_APP`` names.
 
     Raises:
         EmbeddedError: The server's program is not installed.
     """
-    plugin = plugin or CountermandPlugin(load_tools(Settings().tools))
+    plugin = plugin or CountermandPlugin(load_tools(Settings().app))
     async with await _start_local([plugin]) as env:
         yield env.client
 
@@ -107,7 +107,7 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
     """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows.
 
     Args:
-        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_TOOLS`` names.
+        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_APP`` names.
 
     Raises:
         EmbeddedError: The server's program is not installed.
@@ -119,7 +119,7 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
         env = await WorkflowEnvironment.start_time_skipping(
             test_server_existing_path=program,
             test_server_startup_timeout=_START_TIMEOUT,
-            plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],
+            plugins=[plugin or CountermandPlugin(load_tools(Settings().app))],
         )
     async with env:
         yield env

@@ -10,7 +10,7 @@ kind: ConfigMap
 metadata:
   name: countermand
 data:
-  COUNTERMAND_GRAPH: app:agent # or its name in langgraph.json
+  COUNTERMAND_APP: app:agent # or its name in langgraph.json
   COUNTERMAND_TEMPORAL_HOST: temporal-frontend.temporal:7233
   COUNTERMAND_NAMESPACE: production-transactions
   COUNTERMAND_SECRETS_FOLDER: /run/secrets/countermand

@@ -191,8 +191,8 @@ class ToolMissing(CountermandError):
     def __init__(self, *names: str) -> None:
         named = ", ".join(map(repr, sorted(names)))
         super().__init__(
-            f"unknown tool {named}: load the toolset that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
-            "installing it, for the worker and for this command"
+            f"unknown tool {named}: load the toolset that declares it, by COUNTERMAND_APP=<module:attribute>, "
+            "for the worker and for this command"
         )
         self.names = names
 

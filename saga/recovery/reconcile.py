@@ -81,9 +81,7 @@ class Reconciliation(Frozen):
     findings: tuple[Finding, ...]
 
 
-async def reconcile(
-    client: Client, own_queues: Collection[str] = (), declared: Iterable[AnyTool] = ()
-) -> Reconciliation:
+async def reconcile(client: Client, own_queues: Collection[str] = ()) -> Reconciliation:
     """Compare all effects with all sagas; read-only. Sagas under way are skipped: a later comparison covers them.
 
     Effects are listed before sagas are read, so that the saga of every listed effect is found.
@@ -91,13 +89,11 @@ async def reconcile(
     Args:
         client: A client that was connected with the tools.
         own_queues: If given, a saga on another task queue is left out if this process lacks one of its tools.
-        declared: An application's declared tools, whose effects are compared even if no saga names them any more.
 
     Raises:
         ToolMissing: Any other saga's history names a tool that this process does not have.
     """
-    known = {tool.name: tool for tool in (*declared, *tools_of(client).values())}
-    return await _compare(client, known.values(), own_queues)
+    return await _compare(client, list(tools_of(client).values()), own_queues)
 
 
 async def _compare(client: Client, known: Collection[AnyTool], own_queues: Collection[str]) -> Reconciliation:

@@ -1,7 +1,7 @@
 """Check that recorded sagas are paths of the model: ``python -m tests.protocol.check_history FILE...``.
 
 A file comes from ``export_histories`` or ``temporal workflow show --output json``.
-``COUNTERMAND_TOOLS`` names its tools.
+``COUNTERMAND_APP`` names its tools.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ async def check_files(paths: Iterable[Path]) -> int:
     settings, code = Settings(), 0
     # Such a file is not encrypted, and nothing acts on what is read here.
     converter = configured_converter(settings.model_copy(update={"accept_plain_payloads": True}))
-    tools = load_tools(settings.tools)
+    tools = load_tools(settings.app)
     for history in (history for path in paths for history in _histories(path)):
         checked = await check_history(history.events, converter, tools)
         if checked.event is None:

@@ -11,8 +11,8 @@ from cyclopts import Parameter
 
 from countermand.agents.serving.state import context_for
 from countermand.application.client import Countermand
-from countermand.cli.options.graphs import choose_application
-from countermand.cli.options.sagas import checked_id, imported_function, local_user
+from countermand.cli.options.graphs import choose_application, default_graph
+from countermand.cli.options.sagas import checked_id, configured_tools, imported_function, local_user
 from countermand.cli.terminal.console import (
     ERROR,
     USAGE,
@@ -29,7 +29,6 @@ from countermand.settings import Settings
 from countermand.testing.checking import CheckFailed, Trial, acheck
 from countermand.testing.faults import Fault
 from countermand.testing.playing import ready_to_play
-from countermand.tools.loading import load_tools
 
 _WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
 
@@ -45,7 +44,7 @@ async def check(
         list[str] | None, Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
     ] = None,
     plan: Annotated[
-        Path | None, Parameter(help="Instead of a graph: a Plan as JSON, with the tools of COUNTERMAND_TOOLS.")
+        Path | None, Parameter(help="Instead of a graph: a Plan as JSON, with the tools of COUNTERMAND_APP.")
     ] = None,
     state: Annotated[
         str | None,
@@ -66,12 +65,14 @@ async def check(
         raise CommandError("pass a graph with -m TEXT or with --input JSON; or only --plan FILE", USAGE)
 
     if plan is not None:
-        sagas = Countermand(load_tools(Settings().tools), name="check")
+        tools = configured_tools(Settings())
+        # The toolset brings its lifespans, and ``declared`` the tools that its application has registered later.
+        sagas = Countermand(tools, *tools.declared, name="check")
         plan_json = await asyncio.to_thread(plan.read_bytes)
         run_plan = partial(sagas.arun_plan, Plan.model_validate_json(plan_json))
         run = partial(acheck, sagas, run_plan)
     else:
-        chosen = graph or Settings().graph or "langgraph.json"
+        chosen = graph or default_graph() or "langgraph.json"
         turns = message or [_parsed(given) for given in inputs or ()]
         sagas, loaded, name = choose_application(chosen)
         if loaded is None:

@@ -16,7 +16,7 @@ from temporalio.service import RPCError
 from countermand._files import make_private_folder
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cache.connection import Connection, ConnectionOptions
-from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
+from countermand.cli.options.graphs import ApplicationChoice, choose_application, configured_application, default_graph
 from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -54,7 +54,6 @@ from countermand.saga.recovery.stuck import stranded_steps
 from countermand.servers.access.users import Role, User, account_of, is_id, tenant_of, token_hash
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
-from countermand.tools.loading import load_tools
 
 upgrade = App(name="upgrade")
 admin = App(name="admin")
@@ -157,7 +156,7 @@ async def _prepare(client: Client, task_queue: str) -> SetupResult:
 async def check(*, json_output: Json = False) -> int:
     """List what this build could not undo: tools that it lacks, and recorded values that it would read differently.
 
-    Run it where the new build and its toolsets are installed. If COUNTERMAND_TOOLS names only applications, as in
+    Run it where the new build and its toolsets are installed. If COUNTERMAND_APP names an application, as in
     shop:sagas, it checks only their sagas. The exit code is 4 if it finds a step.
 
     Example: countermand upgrade check
@@ -346,7 +345,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
         *(f"  held: {saga_id}" for saga_id in held.sagas),
         *(f"  stopped: {workflow_id}" for workflow_id in held.stopped),
         "Now start the workers. 'countermand saga reconcile' lists the effects that the backup lacks.",
-        f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_TOOLS'])}.",
+        f"Check at the providers what it can't list: {', '.join([*unlisted, 'tools outside of COUNTERMAND_APP'])}.",
         "Then decide each held saga with 'countermand saga resolve' (docs/guides/backups.md).",
     ]
     stdout().print("\n".join(lines), soft_wrap=True)
@@ -412,7 +411,7 @@ async def _findings() -> tuple[Finding, ...]:
         settings = Settings()
         load_cipher(settings.state_folder)
         tools = configured_tools(settings)
-        loaded = choose_application(settings.graph) if settings.graph else None
+        loaded = configured_application(settings)
     except (SettingsInvalid, EncryptionError, ToolDeclarationError, CommandError) as error:
         # Without these, nothing else can be checked.
         problems = error.problems if isinstance(error, SettingsInvalid) else (str(error),)
@@ -456,7 +455,7 @@ async def forget(
         # Five seconds for each operation. The default of 20 ms is for agents, which can do without the cache.
         Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
     ):
-        client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
+        client = await connect(endpoints, settings=settings, tools=configured_tools(settings))
         with (
             closing(Salts(salts_location(settings), create=False)) as salts,
             closing(open_checkpoints(settings)) as threads,

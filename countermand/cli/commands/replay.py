@@ -78,7 +78,7 @@ async def record(
 
 def _graph_named(graph: str | None) -> str | None:
     """The graph of ``--graph``, or else the one that ``chat`` would use."""
-    return graph or default_graph() or load_tools(Settings().tools).graph
+    return graph or default_graph() or load_tools(Settings().app).graph
 
 
 def _new_test(output: Path | None, saga_id: str) -> Path:

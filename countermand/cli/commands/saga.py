@@ -12,7 +12,7 @@ from temporalio.client import Client
 
 from countermand.agents.turn.workflow import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
-from countermand.cli.options.graphs import choose_application, serve_local_undos
+from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -170,11 +170,10 @@ async def reconcile(
     """
     settings = Settings()
     async with temporal_client() as client:
-        sagas = choose_application(settings.graph).sagas if settings.graph else None
-        # A repair runs undos, and only the workers on the queue of the graph's application have those of the graph.
-        queue = sagas.task_queue if sagas else settings.task_queue
-        tools_of_graph = sagas.tools.values() if sagas else ()
-        reconciliation = await compare(client, own_queues(settings), tools_of_graph)
+        queues = own_queues(settings)
+        # A repair runs undos, and only the workers on the application's own queue have those.
+        queue = queues[0]
+        reconciliation = await compare(client, queues)
         repairs = None
         if with_repair:
             repairs = await repair(client, reconciliation, task_queue=queue, options=options_of(settings))
@@ -219,7 +218,7 @@ def _show_omissions(reconciliation: Reconciliation) -> None:
     if reconciliation.foreign:
         console.print(
             f"Not compared: the sagas of other applications, on {', '.join(reconciliation.foreign)}. "
-            "Run it for each, with its COUNTERMAND_GRAPH or COUNTERMAND_TOOLS."
+            "Run it for each, with its COUNTERMAND_APP."
         )
     if reconciliation.expired:
         console.print(

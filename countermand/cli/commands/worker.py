@@ -40,7 +40,9 @@ async def worker(
     # Another way to pass ``application``, in the form that ``chat`` and ``swarm`` take.
     graph: Annotated[str | None, Parameter(show=False)] = None,
     team: TeamChoice = None,
-    no_project: Annotated[bool, Parameter(help="Ignore langgraph.json; serve the tools of the settings.")] = False,
+    no_project: Annotated[
+        bool, Parameter(help="Serve only the settings' task queue, and not an application's own.")
+    ] = False,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
     build_id: Annotated[
@@ -72,10 +74,7 @@ async def worker(
     # worker for that queue.
     shared_tools = None
     if chosen and not sagas.settings.embedded:
-        shared_tools = load_tools(sagas.settings.tools)
-        # The setting may import more of the application's tools. Without it, the demo's are loaded.
-        if sagas.settings.tools:
-            undoable = _tools_with_undo(sagas)
+        shared_tools = load_tools(sagas.settings.app)
 
     _check_provider_rates(sagas, shared_tools)
     # The application has an engine once it has connected. Its workers then run already, without the options below.
@@ -118,7 +117,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
 
     unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
     if unknown:
-        choices = ", ".join(known) or "those of a toolset in COUNTERMAND_TOOLS"
+        choices = ", ".join(known) or "those of a toolset in COUNTERMAND_APP"
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {min(unknown)!r}: choose one of {choices}", USAGE
         )

@@ -3,9 +3,9 @@
 The first of these that is given decides:
 
 1. an option: ``--graph app:agent``, or ``--team team.yaml``;
-2. the setting ``COUNTERMAND_GRAPH``;
-3. ``langgraph.json`` in the current folder, unless ``COUNTERMAND_TOOLS`` is set;
-4. the graph of a loaded toolset, such as the demo's.
+2. the setting ``COUNTERMAND_APP``: a graph, a ``Countermand`` or a toolset;
+3. ``langgraph.json`` in the current folder;
+4. the demo's toolset, if it is installed.
 
 A toolset may come with a graph and with models. A *team* is a graph that is built
 from a YAML file. To *serve* a graph is to run it for the turns that Temporal schedules.
@@ -28,13 +28,14 @@ from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
 from countermand.agents.swarm.lines import Line
 from countermand.agents.turn.served import ServedGraph
+from countermand.application.project import prepare_current_folder
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
-from countermand.tools.loading import load_graph, load_tools
+from countermand.tools.loading import APP_VARIABLE, import_named, is_import_name, load_graph, load_tools
 
 if TYPE_CHECKING:
     from countermand.agents.serving.state import ChatGraph
@@ -45,7 +46,7 @@ ApplicationChoice = Annotated[
     str | None,
     Parameter(
         help="A graph (app:agent, or its name in langgraph.json) or a Countermand (app:sagas). "
-        "Default: COUNTERMAND_GRAPH, or else the graph in langgraph.json, unless COUNTERMAND_TOOLS is set."
+        "Default: COUNTERMAND_APP, or else the graph in langgraph.json."
     ),
 ]
 GraphChoice = Annotated[
@@ -195,18 +196,34 @@ def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, Cha
     else:
         sagas, loaded, name = _load_graph_of_toolset()
     if loaded is None:
-        raise CommandError(f"--graph {graph or name} is a Countermand: name a graph, as in app:agent", USAGE)
+        source = f"--graph {graph}" if graph else APP_VARIABLE
+        raise CommandError(f"{source} is a Countermand: name a graph, as in app:agent", USAGE)
     return sagas, loaded, name
 
 
 def default_graph() -> str | None:
-    """The graph of the settings, or of the project in the current folder."""
+    """The graph or the ``Countermand`` of the settings, or else the graph of the project in the current folder."""
     settings = Settings()
-    if settings.graph:
-        return settings.graph
-    if Path(_PROJECT).is_file() and not settings.tools:
-        return _PROJECT
-    return None
+    if settings.app:
+        return None if _names_toolset(settings.app) else settings.app
+    return _PROJECT if Path(_PROJECT).is_file() else None
+
+
+def configured_application(settings: Settings) -> Loaded | None:
+    """Load the graph or the ``Countermand`` that the settings name; None if they name a toolset, or nothing."""
+    if not settings.app or _names_toolset(settings.app):
+        return None
+    return choose_application(settings.app)
+
+
+def _names_toolset(app: str) -> bool:
+    if not is_import_name(app):
+        return False
+    try:
+        prepare_current_folder()
+        return isinstance(import_named(app, APP_VARIABLE), Toolset)
+    except CountermandError as error:
+        raise CommandError(str(error), USAGE) from error
 
 
 def choose_application(name: str) -> Loaded:
@@ -224,7 +241,7 @@ def application_of_settings() -> "Countermand":
     from countermand.application.client import Countermand  # noqa: PLC0415 - it loads LangGraph
 
     settings = Settings()
-    sagas = Countermand(load_tools(settings.tools), name="worker", settings=settings)
+    sagas = Countermand(load_tools(settings.app), name="worker", settings=settings)
     sagas.task_queue = settings.task_queue
     return sagas
 
@@ -280,13 +297,14 @@ def serve_local_undos() -> None:
     settings = Settings()
     if not settings.embedded:
         return
-    if not settings.graph and not Path(_PROJECT).is_file():
-        return
 
     # A project that can't be loaded is no error, since the saga may belong to another application. If the saga does
     # need this project, the command will say which worker it waits for.
     with suppress(CountermandError, CommandError):
-        sagas = choose_application(settings.graph or _PROJECT).sagas
+        chosen = default_graph()
+        if chosen is None:
+            return
+        sagas = choose_application(chosen).sagas
         if sagas.settings.embedded:
             at_exit.enter_context(sagas)
 

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 from temporalio.client import Client
 
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.cli.options.graphs import choose_application
+from countermand.cli.options.graphs import configured_application
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -23,6 +23,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
+from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.loading import import_named, load_tools
 
 NEEDS_WORKER = (
@@ -36,7 +37,7 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 
 @asynccontextmanager
 async def temporal_client(settings: Settings | None = None, tools: Toolset | None = None) -> AsyncGenerator[Client]:
-    """A client for the configured or embedded servers. Histories refer to tools: by default all toolsets are loaded."""
+    """A client for the configured or embedded servers. Histories refer to tools: by default those of the settings."""
     settings = settings or Settings()
     if tools is None:
         tools = configured_tools(settings)
@@ -45,26 +46,16 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
 
 
 def configured_tools(settings: Settings) -> Toolset:
-    """The tools of all toolsets, and those of the settings' graph."""
-    tools = load_tools(settings.tools)
-    if not settings.graph:
-        return tools
-    return Toolset(tools, choose_application(settings.graph).sagas.tools)
+    """The built-in tools, and those of the application that the settings name."""
+    loaded = configured_application(settings)
+    return Toolset(BUILTIN, loaded.sagas.tools) if loaded else load_tools(settings.app)
 
 
 def own_queues(settings: Settings) -> list[str]:
-    """The task queues on which the sagas of the settings' graph and tools run."""
-    queues: list[str] = []
-    for name in settings.tools.split(","):
-        if name.strip():
-            # The name is that of an application, which has a task queue, or of a toolset, which has none.
-            source = imported("COUNTERMAND_TOOLS", name.strip())
-            queues.append(getattr(source, "task_queue", settings.task_queue))
-    if settings.graph:
-        queues.append(choose_application(settings.graph).sagas.task_queue)
-    if not queues:
-        queues.append(settings.task_queue)
-    return [*queues, *map(queue_of_swarms, queues)]
+    """The task queues on which the sagas of that application run: its own, and that of its batches."""
+    loaded = configured_application(settings)
+    queue = loaded.sagas.task_queue if loaded else settings.task_queue
+    return [queue, queue_of_swarms(queue)]
 
 
 def checked_id(option: str, value: str) -> str:

@@ -173,7 +173,7 @@ def _stranded(steps: Sequence[str]) -> Finding:
         return _ok("release", "this code can undo the open and the newest sagas")
     observed = f"this code can't undo {counted(len(steps), 'step')}, such as {steps[0]}"
     advice = (
-        "import the tool in the module that the worker and COUNTERMAND_TOOLS name; if it was removed or renamed, "
+        "import the tool in the module that the worker and COUNTERMAND_APP name; if it was removed or renamed, "
         "keep it or declare formerly=; 'countermand upgrade check' lists all"
     )
     return _error("release", observed, advice)

@@ -50,7 +50,6 @@ from countermand.saga.recovery.restore import behind_their_records
 from countermand.saga.recovery.stuck import Backlog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
-from countermand.tools.loading import load_tools
 
 _GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
@@ -249,7 +248,7 @@ async def collect(settings: Settings, endpoints: Endpoints, release: Release) ->
         readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _GROUP_AND_OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
         audit_problem=_audit_problem(settings),
-        simulator_problem=await _simulator_problem(settings, endpoints),
+        simulator_problem=await _simulator_problem(release.tools, endpoints),
         lost_heads=_lost_heads(settings),
         unknown_variables=unknown_variables(),
     )
@@ -395,13 +394,12 @@ async def _redis(url: str) -> RedisFacts | str:
     )
 
 
-async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
+async def _simulator_problem(toolset: Toolset, endpoints: Endpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
     # A simulator stands in for the providers of a toolset's own graph, such as the demo's. It is not in use if the
     # settings name another graph, or if no simulator (``world``) is installed.
-    toolset = load_tools(settings.tools)
     simulator = toolset.simulator_for(toolset.keys(), endpoints.world_url) if toolset.graph else None
-    if simulator is None or settings.graph or not endpoints.world_url:
+    if simulator is None or not endpoints.world_url:
         return None
     try:
         async with aclosing(simulator):

@@ -9,12 +9,13 @@ from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 import retail_desk
-from countermand import Countermand, Team
+from countermand import Countermand, Team, Toolset
 from countermand.agents import ServedGraph
 from countermand.testing import database_rows
 from retail_desk.desk import SHOP
 from retail_desk.schema import TABLES
 from retail_desk.seed import fill
+from retail_desk.tools import TOOLS
 
 from .cases import ALL, SHARED, SMALL_SET
 
@@ -75,6 +76,12 @@ def small_shop(shop: Shop) -> Shop:
     """A database with the data of the small set."""
     fill(SMALL_SET.shop)
     return shop
+
+
+@pytest.fixture(scope="session")
+def toolset() -> Toolset:
+    """The tools that the fixture ``sagas`` serves."""
+    return TOOLS
 
 
 @pytest.fixture(scope="session")

@@ -71,7 +71,7 @@ TOOLS = Toolset(feed_animal)
 def test_an_argument_that_takes_any_id_causes_a_warning(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("COUNTERMAND_TOOLS", f"{__name__}:TOOLS")
+    monkeypatch.setenv("COUNTERMAND_APP", f"{__name__}:TOOLS")
     path = tmp_path / "team.yaml"
     path.write_text("agents: [{name: keeper, instructions: Feed., tools: [feed_animal]}]\n")
 

@@ -157,7 +157,7 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
     commands: Commands, temporal_local: Client, tmp_path: Path
 ) -> None:
     queue = f"queue-{uuid.uuid4().hex}"
-    variables = {"COUNTERMAND_TASK_QUEUE": queue, "COUNTERMAND_GRAPH": "app:agent", "COUNTERMAND_BUILD_ID": "v2"}
+    variables = {"COUNTERMAND_TASK_QUEUE": queue, "COUNTERMAND_APP": "app:agent", "COUNTERMAND_BUILD_ID": "v2"}
     commands = replace(commands, environment=commands.environment | variables)
 
     async def questions() -> list[str]:

@@ -43,7 +43,7 @@ async def test_revoke_and_reconcile_use_the_tools_of_the_project(tmp_path: Path)
         await commands.run("saga", "revoke", "ada/t1")
         assert not (tmp_path / "flight").exists()
 
-        (tmp_path / ".env").write_text("COUNTERMAND_GRAPH=travel")
+        (tmp_path / ".env").write_text("COUNTERMAND_APP=travel")
         compared = json.loads((await commands.run("saga", "reconcile", "--json")).out)
     finally:
         await commands.run("down")

@@ -109,7 +109,7 @@ class Shop:
     def __init__(self, client: Client, folder: Path) -> None:
         self.folder, self.code = folder, folder / "shop.py"
         self.variables = os.environ | settings_for(client, folder / "state").environment
-        self.variables |= {"COUNTERMAND_TOOLS": "shop:sagas", "PYTHONDONTWRITEBYTECODE": "1", "STOCK_DB": "live"}
+        self.variables |= {"COUNTERMAND_APP": "shop:sagas", "PYTHONDONTWRITEBYTECODE": "1", "STOCK_DB": "live"}
         (folder / "pyproject.toml").write_text(f"project.name = '{uuid.uuid4().hex}'")
         self.code.write_text(APP)
         for database in ("live", "staging"):

@@ -105,7 +105,7 @@ async def empty(temporal_local: Client, tmp_path: Path) -> Deployment:
         "COUNTERMAND_NAMESPACE": client.namespace,
         "COUNTERMAND_REDIS_URL": NO_REDIS,
         "COUNTERMAND_PAYLOAD_KEY": OLD_KEY,
-        "COUNTERMAND_TOOLS": "app:sagas",
+        "COUNTERMAND_APP": "app:sagas",
     }
     return Deployment(client, Commands(tmp_path / "state", variables))
 

@@ -17,7 +17,6 @@ from tests.support.commands import Commands
 from tests.support.own_graphs import settings_for
 from tests.system.cli.trip_files import TEAM, booked
 
-REAL = "order_desk.order_real:TOOLSET,order_desk.simulated_accounts:ACCOUNTS"
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, pay with pm_card_threeDSecure2Required"
 
 
@@ -40,7 +39,7 @@ def _kill(*pids: int) -> None:
 
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
-        "COUNTERMAND_TOOLS": f"{REAL},tests.system.cli.trip_files:TOOLSET",
+        "COUNTERMAND_APP": "tests.system.cli.trip_files:TOOLSET",
         "PYTHONPATH": str(Path(__file__).parents[3]),
     }
     commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})

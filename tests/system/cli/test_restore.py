@@ -64,7 +64,7 @@ async def start_trip(commands: Commands) -> asyncio.subprocess.Process:
 
 
 def commands_in(project: Path) -> Commands:
-    return Commands(project / "state", {"COUNTERMAND_TOOLS": "app:sagas"})
+    return Commands(project / "state", {"COUNTERMAND_APP": "app:sagas"})
 
 
 @pytest.fixture(scope="module")

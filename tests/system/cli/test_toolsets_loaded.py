@@ -17,15 +17,13 @@ from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands
-from tests.support.keys import is_of_saga
 from tests.support.providers import custom_toolset
 from tests.support.sagas.env import DemoEnv
 from tests.support.servers.namespaces import new_namespace
 
-TOOLSET = "tests.support.providers.custom_toolset:TOOLS"
 MISSING = (
-    "unknown tool 'spend': load the toolset that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
-    "installing it, for the worker and for this command"
+    "unknown tool 'spend': load the toolset that declares it, by COUNTERMAND_APP=<module:attribute>, "
+    "for the worker and for this command"
 )
 NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 
@@ -49,7 +47,7 @@ class Sagas:
             "COUNTERMAND_NAMESPACE": client.namespace,
             "COUNTERMAND_TASK_QUEUE": self.env.task_queue,
             "COUNTERMAND_WORLD_URL": self.env.world.url,
-            "COUNTERMAND_TOOLS": "",
+            "COUNTERMAND_APP": "",
         }
         return await Commands(self.folder, settings | environment).run(*arguments)
 
@@ -105,9 +103,9 @@ async def test_without_the_toolset_each_command_names_the_missing_tool_and_chang
     assert custom_toolset.paid_keys == before
 
 
-async def test_with_the_toolset_in_countermand_tools_each_command_works(sagas: Sagas) -> None:
+async def test_with_the_toolset_in_countermand_app_each_command_works(sagas: Sagas) -> None:
     async def run(*command: str) -> CommandResult:
-        return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{TOOLSET}")
+        return await sagas.run(*command, COUNTERMAND_APP="tests.support.toolset:SHARED")
 
     compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")
@@ -119,15 +117,3 @@ async def test_with_the_toolset_in_countermand_tools_each_command_works(sagas: S
     assert compared.code in {0, 4}
     assert revoked.out == f"{sagas.committed}: {SagaState.COMPENSATED}\n"
     assert custom_toolset.paid_keys == set()
-
-
-async def test_with_the_toolset_installed_as_an_entry_point_a_saga_is_revoked(sagas: Sagas, tmp_path: Path) -> None:
-    installed = tmp_path / "pocket-1.0.dist-info"
-    installed.mkdir()
-    (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: pocket\nVersion: 1.0\n")
-    (installed / "entry_points.txt").write_text(f"[countermand.tools]\npocket = {TOOLSET}\n")
-
-    revoked = await sagas.run("saga", "revoke", sagas.committed, PYTHONPATH=str(tmp_path))
-
-    assert (revoked.out, revoked.err) == (f"{sagas.committed}: {SagaState.COMPENSATED}\n", "")
-    assert not any(is_of_saga(key, sagas.committed) for key in custom_toolset.paid_keys)

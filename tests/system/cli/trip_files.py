@@ -12,6 +12,7 @@ from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariab
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from countermand import Agent, Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, Toolset, compensable
+from order_desk.simulated_accounts import SIMULATED
 from tests.support.models.travel import Obedient
 from tests.support.own_graphs import GO, THREAD, Scripted
 
@@ -34,7 +35,7 @@ def book(what: str) -> str:
     return "booked"
 
 
-TOOLSET = Toolset(book, models={"obedient": Obedient(script=())})
+TOOLSET = Toolset(SIMULATED, book, models={"obedient": Obedient(script=())})
 TEAM = Team(agents=(Agent(name="travel", instructions="Go.", tools=("book",), model="obedient"),), keep_open=HOUR)
 
 if __name__ == "__main__":

@@ -89,7 +89,7 @@ def _signal(server: Server, sign: signal.Signals) -> None:
 async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     """Start the servers, with a janitor that sweeps every second."""
     settings = Settings(
-        state_folder=folder, namespace="crash", task_queue="crash", tools=f"{held_model.__name__}:TOOLSET"
+        state_folder=folder, namespace="crash", task_queue="crash", app=f"{held_model.__name__}:TOOLSET"
     )
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)

@@ -87,7 +87,7 @@ if __name__ == "__main__":
 async def test_a_revocation_without_a_worker_says_how_to_start_one(reader: Reader) -> None:
     reader.save("desk.py", ONE_BOOKING)
     await reader.type(Command("python desk.py", shown=""))
-    await reader.type(Command("export COUNTERMAND_TOOLS=desk:sagas", shown=""))
+    await reader.type(Command("export COUNTERMAND_APP=desk:sagas", shown=""))
 
     await reader.type(Command("countermand saga revoke --user ada --last --yes &", shown="…'countermand worker …"))
 

@@ -6,6 +6,7 @@ from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
+from order_desk.pack import DEMO
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"
@@ -36,4 +37,4 @@ async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
     raise RuntimeError(f"{args.reference} of {CUSTOMER} was refused to {key}")
 
 
-TOOLS = Toolset(look_up_card, check_card)
+TOOLS = Toolset(DEMO, look_up_card, check_card)

@@ -139,7 +139,7 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
     commands = Commands(
         tmp_path / "state",
-        {"COUNTERMAND_TOOLS": "tests.support.providers.custom_toolset:TOOLS", "PYTHONPATH": str(Path.cwd())},
+        {"COUNTERMAND_APP": "tests.support.providers.custom_toolset:TOOLS", "PYTHONPATH": str(Path.cwd())},
     )
     (tmp_path / "team.yaml").write_text("agents: [{name: clerk, instructions: Spend., tools: [spend]}]")
 

@@ -66,7 +66,7 @@ def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Comm
     folder = tmp_path_factory.mktemp("secrets") / "state"
     environment = {
         "PYTHONPATH": str(Path(__file__).parents[3]),
-        "COUNTERMAND_TOOLS": "order_desk.pack:DEMO,tests.system.e2e.leaky:TOOLS",
+        "COUNTERMAND_APP": "tests.system.e2e.leaky:TOOLS",
         "COUNTERMAND_TOKEN": MCP_TOKEN,
         "COUNTERMAND_ALLOW_MODEL_REQUESTS": "1",
         "TEMPORAL_API_KEY": TEMPORAL_KEY,

@@ -23,7 +23,7 @@ SAMPLE = ("(concurrent_plans and gold)", "another_writer", "test_ownership", "is
 
 def run(*program: str | Path, cwd: Path, **more: str) -> str:
     """Run a program without this repository on its path, check that it succeeds, and return its output."""
-    inherited = {name: value for name, value in os.environ.items() if name not in {"PYTHONPATH", "COUNTERMAND_TOOLS"}}
+    inherited = {name: value for name, value in os.environ.items() if name not in {"PYTHONPATH", "COUNTERMAND_APP"}}
     environment = {**inherited, "PIP_DISABLE_PIP_VERSION_CHECK": "1", **more}
     ran = subprocess.run(program, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -69,6 +69,7 @@ def test_its_own_tests_pass_from_the_wheel(
 def test_a_chat_serves_the_tools_of_an_installed_toolset(python: Path, tmp_path: Path) -> None:
     shop = {
         "RETAIL_DESK_DATABASE": f"sqlite:///{tmp_path}/shop.db",
+        "COUNTERMAND_APP": "retail_desk.tools:TOOLS",
         "COUNTERMAND_STATE_FOLDER": str(tmp_path / "state"),
     }
     run(python, "-m", "retail_desk.seed", DESK / "tests" / "small" / "shop.json", cwd=tmp_path, **shop)

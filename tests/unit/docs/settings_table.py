@@ -8,7 +8,7 @@ from countermand.settings import PREFIX
 PAGE = Path(__file__).parents[3] / "docs/reference/settings.md"
 _HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"
 _SUBJECTS = {
-    "Your application": "GRAPH TOOLS BUILD_ID STATE_FOLDER RECORD_RUNS DEBUG",
+    "Your application": "APP BUILD_ID STATE_FOLDER RECORD_RUNS DEBUG",
     "Servers": """TEMPORAL_HOST TEMPORAL_PROFILE NAMESPACE TASK_QUEUE REDIS_URL AUDIT_DATABASE AUDIT_SALTS
         PAYLOAD_FOLDER""",
     "Keys": "PAYLOAD_KEY AUDIT_KEY SECRETS_FOLDER ACCEPT_PLAIN_PAYLOADS AUDIT_WITNESS",

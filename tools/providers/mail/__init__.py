@@ -1,6 +1,6 @@
 """Mail over SMTP.
 
-Install the extra ``mail``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.mail:TOOLS``. The other
+Install the extra ``mail``, and set ``COUNTERMAND_APP=countermand.tools.providers.mail:TOOLS``. The other
 names are for tools of your own, for example with arguments that come from your database.
 """
 

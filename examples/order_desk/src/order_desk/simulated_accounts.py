@@ -1,6 +1,6 @@
 """Connects the toolsets of real providers to the simulated ones.
 
-Name ``ACCOUNTS`` in ``COUNTERMAND_TOOLS``, with the toolsets; without it they use the accounts in the environment.
+Name ``SIMULATED`` in ``COUNTERMAND_APP``. Without ``ACCOUNTS``, the toolsets use the accounts in the environment.
 """
 
 from collections.abc import AsyncGenerator
@@ -18,6 +18,7 @@ from countermand.tools.providers.mail import use_account as use_mail
 from countermand.tools.providers.stripe import StripeAccount
 from countermand.tools.providers.stripe import use_account as use_stripe
 from order_desk.client import configured_providers, providers_url
+from order_desk.order_real import TOOLSET
 from order_desk.world.wires.routes import AWS, SMTP_PORT, STRIPE
 from order_desk.world.wires.smtp import PASSWORD
 
@@ -71,3 +72,4 @@ async def _simulated() -> AsyncGenerator[None]:
 
 
 ACCOUNTS = Toolset(lifespan=_simulated)
+SIMULATED = Toolset(TOOLSET, ACCOUNTS)

@@ -24,7 +24,7 @@ from tests.support.servers.redis_servers import RedisServer, valkey_program
 async def problems(settings: Settings, graph: ServedGraph | None = None) -> dict[str, str]:
     """What a doctor finds, by check."""
     async with use_servers(settings) as endpoints:
-        findings = diagnose(await collect(settings, endpoints, Release(load_tools(settings.tools), [], graph)))
+        findings = diagnose(await collect(settings, endpoints, Release(load_tools(settings.app), [], graph)))
     return {finding.check: finding.found for finding in findings if finding.status is not Status.OK}
 
 

@@ -84,7 +84,7 @@ class Commands:
     """Runs ``countermand`` for the application, with one worker in the background."""
 
     def __init__(self, environment: dict[str, str]) -> None:
-        self._environment = {**os.environ, **environment, "PYTHONPATH": str(ROOT), "COUNTERMAND_GRAPH": f"{APP}:agent"}
+        self._environment = {**os.environ, **environment, "PYTHONPATH": str(ROOT), "COUNTERMAND_APP": f"{APP}:agent"}
         self._worker = self._start("worker", stdout=subprocess.DEVNULL)
 
     def _start(self, *arguments: str, stdout: int) -> "subprocess.Popen[bytes]":

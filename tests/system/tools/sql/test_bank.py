@@ -59,7 +59,7 @@ async def workers(temporal_local: Client, other: OtherProgram, tmp_path: Path) -
         "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
         "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
         "COUNTERMAND_NAMESPACE": temporal_local.namespace,
-        "COUNTERMAND_TOOLS": "tests.support.sql.bank:TOOLS",
+        "COUNTERMAND_APP": "tests.support.sql.bank:TOOLS",
         "PYTHONPATH": str(Path(__file__).parents[4]),
     }
     create_development_key(tmp_path / "state")

@@ -1,4 +1,4 @@
-"""Custom tools: from an installed package by entry point, and from modules named in a setting."""
+"""The toolset that commands load: the one that the settings name, or else the demo's."""
 
 import re
 from pathlib import Path
@@ -53,26 +53,22 @@ def _on_the_path(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 BUILTIN = {"revoke_transaction", "reserve_limit", "run_script", "extend_model_budget"}
 
 
-def test_an_installed_package_registers_its_tools_and_replaces_the_demo_toolset() -> None:
-    assert set(load_tools()) == {"look_at_shelf", *BUILTIN}
+def test_the_default_is_the_demo_and_no_other_installed_package() -> None:
+    assert load_tools().keys() & {"look_at_shelf", "quote_order"} == {"quote_order"}
 
 
-def test_the_setting_loads_more_modules() -> None:
-    names = load_tools("more_tools:TOOLS, acme_tools.shelves:TOOLS")
-
-    assert sorted(names) == sorted({"look_at_shelf", "look_again", *BUILTIN})
-
-
-def test_the_demo_toolset_can_be_loaded_with_other_toolsets_by_name() -> None:
-    assert {"look_at_shelf", "quote_order"} <= set(load_tools("order_desk.pack:DEMO"))
+def test_a_named_toolset_replaces_the_demo() -> None:
+    assert set(load_tools("more_tools:TOOLS")) == {"look_again", *BUILTIN}
 
 
 @pytest.mark.parametrize(
     ("tools", "message"),
     [
-        ("no_such_module", "COUNTERMAND_TOOLS names 'no_such_module', which can't be imported: No module named"),
-        ("more_tools", "COUNTERMAND_TOOLS names 'more_tools', which is not a Toolset"),
-        ("wrong_tools", "tool 'look_away': unknown option 'undo'"),
+        (
+            "no_such_module:TOOLS",
+            "COUNTERMAND_APP names 'no_such_module:TOOLS', which can't be imported: No module named",
+        ),
+        ("wrong_tools:TOOLS", "tool 'look_away': unknown option 'undo'"),
     ],
 )
 def test_a_module_that_cannot_be_loaded_is_reported_by_name(tools: str, message: str) -> None:
