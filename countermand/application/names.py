@@ -92,7 +92,8 @@ def _is_among(application: object, variables: Iterable[Any]) -> bool:
     """Whether the application or one of its graphs is among these values, or in a short list or tuple among them."""
     for variable in variables:
         is_short_list = type(variable) in (list, tuple) and len(variable) <= _LONGEST_LIST
-        for value in variable if is_short_list else (variable,):
+        values = cast("Iterable[object]", variable if is_short_list else (variable,))
+        for value in values:
             # Not ``isinstance``, which would wake a proxy.
             wrapping = wrapping_of(value) if type.__subclasscheck__(Pregel, type(value)) else None
             if value is application or (wrapping and wrapping.application is application):

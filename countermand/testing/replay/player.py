@@ -294,7 +294,7 @@ def _variables_around(graph: Graph) -> Iterator[object]:
             values: Sequence[object] = variable if type(variable) in (list, tuple) else [variable]
             # Not ``isinstance``, which would wake a proxy.
             yield from (value for value in values if issubclass(type(value), BaseTool | ToolNode | Pregel))
-    for _, subgraph in graph.get_subgraphs():
+    for _, subgraph in cast("Iterable[tuple[str, object]]", graph.get_subgraphs()):
         if isinstance(subgraph, Pregel):
             yield from _variables_around(cast("Graph", subgraph))
 

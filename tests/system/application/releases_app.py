@@ -12,7 +12,7 @@ import threading
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypedDict, cast
+from typing import Any, TypedDict
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.sqlite import SqliteSaver
@@ -108,7 +108,7 @@ def hotel(trip: Trip) -> None:
 
 sagas = Countermand(book_suite, book_room, name="trips", lease=timedelta(minutes=5))
 if RELEASE != "removed tool":
-    sagas.add(cast("Any", fly))
+    sagas.add(fly)
 
 
 def thread(name: str) -> RunnableConfig:
