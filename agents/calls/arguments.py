@@ -47,7 +47,8 @@ def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Json
     tool = invocation.tool.declaration
     given = invocation.chosen
     # LangChain validates arguments against a pydantic model, but not against a JSON schema, so there we have to.
-    has_json_schema = isinstance(invocation.tool.args_schema, dict) or issubclass(tool.args, RootModel)
+    model: Any = tool.args
+    has_json_schema = isinstance(invocation.tool.args_schema, dict) or issubclass(model, RootModel)
     if has_json_schema:
         args = parse_arguments(tool.args, to_jsonable_python(given), dry_run=dry_run)
     else:

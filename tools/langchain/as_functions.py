@@ -54,7 +54,7 @@ def as_function(tool: BaseTool) -> Function:
     declared = cast("SagaTool", tool) if isinstance(tool, SagaTool) else None
     if declared and declared.declaration.needs_worker:
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
-    tool = declared.wrapped if declared else tool
+    tool = declared.wrapped if declared else cast("BaseTool", tool)
     parameters = _parameters_of(tool)
 
     async def call(**arguments: object) -> object:

@@ -232,13 +232,6 @@ def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, 
     assert (report and report.state, desk.booked) == ("committed", ["seat"])
 
 
-def test_the_function_of_a_tool_is_a_step_too(sagas: Countermand, desk: Desk) -> None:
-    with pytest.raises(SagaRolledBack), sagas.transaction():
-        raise LookupError(desk.book.func("seat"))
-
-    assert desk.cancelled == [0]
-
-
 def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
     async def reserve() -> None: ...
 

@@ -99,7 +99,7 @@ async def test_a_read_that_has_called_an_effect_is_not_retried(sagas: Counterman
 
 async def test_a_retried_read_needs_no_server(run: Run, tmp_path: Path) -> None:
     offline = Countermand(name="offline", settings=Settings(temporal_host="127.0.0.1:1", state_folder=tmp_path))
-    agent = create_agent(Scripted(script=["weather:"]), [failing_read([ToolUnavailable("503")])])
+    agent: Any = create_agent(Scripted(script=["weather:"]), [failing_read([ToolUnavailable("503")])])
 
     with closing(offline):
         state = await run(offline.wrap(agent))
