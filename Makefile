@@ -159,7 +159,7 @@ $(DOCS): requirements/docs.txt $(RUN)
 # The site serves that copy too, because llms.txt links to the Markdown files.
 docs: $(DOCS) ## build the documentation site in build/site
 	@rm -rf build/docs && mkdir -p build/docs && cp -RL README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md llms.txt docs examples build/docs
-	@$(BIN)/python docs/reference/generate.py build/docs/docs/reference
+	@$(BIN)/python -m docs.reference.generate build/docs/docs/reference
 	@$(BIN)/zensical build --clean --strict
 	@cp -R build/docs/. build/site
 

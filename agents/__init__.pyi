@@ -8,12 +8,7 @@ from countermand.agents.graphs.turn_context import TurnContext as TurnContext
 from countermand.agents.graphs.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
-from countermand.agents.swarm.report import LineReport as LineReport
-from countermand.agents.team.team import Application as Application
-from countermand.agents.turn.ending import Ending as Ending
-from countermand.agents.turn.messages import ThreadState as ThreadState
 from countermand.agents.turn.messages import TurnResult as TurnResult
 from countermand.agents.turn.served import ServedGraph as ServedGraph
 from countermand.saga.model.extensions import BatchRecord as BatchRecord
-from countermand.saga.model.extensions import ChatModel as ChatModel
 from countermand.tools.scripts.tool import plan_script_tool as plan_script_tool

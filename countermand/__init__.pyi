@@ -2,9 +2,7 @@ from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware as KeepOp
 from countermand.agents.graphs.builtin_tools import abort_transaction as abort_transaction
 from countermand.agents.team.agent import Agent as Agent
 from countermand.agents.team.team import Team as Team
-from countermand.application.block import TransactionBlock as TransactionBlock
 from countermand.application.client import Countermand as Countermand
-from countermand.application.conversation import Conversation as Conversation
 from countermand.payloads.encryption import EncryptionError as EncryptionError
 from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin

@@ -57,6 +57,7 @@ def install_command(extra: str) -> str:
 
 
 # Public names that are imported on first use (PEP 562), from the one list that type checkers read too.
+# Not ``lazy-loader``: it can't export a name from a sibling package, or name the extra that an import lacks.
 
 
 def exports(package: str, *, extra: str = "") -> tuple[Callable[[str], object], list[str]]:

@@ -2,6 +2,9 @@
 
 A turn's workflow creates the trace's root, and names it in a header of each activity that it starts. The worker that
 runs the activity reads the header, and puts what it traces under that root.
+
+Temporal's ``LangSmithPlugin`` (0.1.0) does not replace this. By default it traces no undo. With ``add_temporal_runs``,
+each update and signal becomes a trace of its own, and a turn that was rolled back ends as "ok".
 """
 
 from collections.abc import Mapping

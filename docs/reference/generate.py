@@ -6,6 +6,7 @@ from importlib import import_module
 from pathlib import Path
 
 from countermand.cli.main import app
+from tests.support.public_types import OPAQUE, unexported_types
 
 PACKAGES = (
     "countermand",
@@ -16,20 +17,12 @@ PACKAGES = (
 
 FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "check")
 
-OPAQUE = {
-    "GraphTurn",
-    "AuditLog",
-    "Connection",
-    "ContextCache",
-    "Feed",
-    "KeepOpenMiddleware",
-    "LedgerSummaryMiddleware",
-    "SessionState",
-    "Settings",
-    "Tool",
-    "TurnMiddleware",
-}
-"""Users only pass these on: their members are not public."""
+
+def directive(module: str, name: str) -> str:
+    """The lines that mkdocstrings replaces with the description of a name."""
+    options = "\n    options: {members: false}" if name in OPAQUE else ""
+    return f"\n::: {module}.{name}{options}"
+
 
 with Path(sys.argv[1], "cli.md").open("a", encoding="utf-8") as page:
     commands = app.generate_docs(heading_level=2, flatten_commands=True)
@@ -40,6 +33,7 @@ with Path(sys.argv[1], "api.md").open("a", encoding="utf-8") as page:
         print(f"\n## {package.__name__}", file=page)
         # One directive for each name: mkdocstrings can't read the `__all__` of a package that imports lazily.
         for name in sorted(package.__all__, key=lambda name: (*FIRST, name).index(name)):
-            print(f"\n::: {package.__name__}.{name}", file=page)
-            if name in OPAQUE:
-                print("    options: {members: false}", file=page)
+            print(directive(package.__name__, name), file=page)
+    print("\n## Other types\n\nThese appear in the signatures above. You don't import them.", file=page)
+    for name, kind in sorted(unexported_types(PACKAGES).items()):
+        print(directive(kind.__module__, name), file=page)

@@ -1,51 +1,42 @@
 """The public API: a snapshot of its names, which are the only ones that documentation and examples import."""
 
 import re
-from collections.abc import Iterator
 from importlib import import_module
 from inspect import cleandoc
 from pathlib import Path
-from typing import cast, get_args, get_origin
 
 import pytest
 
-from countermand.tools import EffectOptions, SagaTool, ToolOptions
+from countermand.saga.model.options import ToolOptions
+from countermand.tools.decorator import EffectOptions
+from tests.support.public_types import OPAQUE, annotations_of, exported, unexported_types
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent AnswerConflict Budget Conversation Cost Countermand CountermandError CountermandPlugin EncryptionError
-        Execution Failed
+        Agent AnswerConflict Budget Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
         Frozen Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal Probed SagaReport
         SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused ToolUnavailable Toolset
-        TransactionBlock Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only
-        restorable
+        Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only restorable
     """,
     "countermand.agents": """
-        Application BatchRecord ChatModel Ending LedgerSummaryMiddleware LineReport ModelPrice ModelUnavailable
-        ServedGraph SharedState ThreadState TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool
-        revoke_transaction run_script
+        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ServedGraph SharedState TurnContext
+        TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
         Cipher Connection ContextCache Feed
     """,
     "countermand.saga": """
-        ApprovalRequest AuditLog Cause CauseKind Compensation Conflict Difference LockWait ModelCost NoTransaction
-        Outcome PendingStep PlanLine PlannedSaga PolicyRefused Residual ResidualStatus Saga SagaFailed SagaNotFound
-        SagaOptions SessionState StepReport TemporalUnreachable ToolMissing Usage Used Verdict served_tools
-        workflow_saga
+        AuditLog CauseKind Compensation Conflict Difference NoTransaction PlannedSaga PolicyRefused SagaFailed
+        SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """
-        derive_key
-        Declared Decorator Effect EffectOptions EffectStatus ExternalResult JsonObject ListedEffect ProbeAnswer Queued
-        Cell Outlook SagaTool Snapshot Tool ToolDeclarationError ToolOptions Tracking
+        EffectStatus JsonObject ListedEffect ProbeAnswer Queued Tool ToolDeclarationError derive_key
     """,
     "countermand.operations": """
-        Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
-        complete decide revoke settled
-        Confirmation JobStatus Phase Prospect Revocation SagaPreview StepPreview Totals
-        confirm_revoke preview_revoke revocation_lines stop_revoke
+        Choice Completion Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer complete
+        decide revocation_lines revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.files": "undoable",
@@ -60,13 +51,19 @@ PUBLIC = {
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        GraphTurn CheckFailed CheckReport Expect Fault RawCall Trial database_rows replay_bundle
-        ScriptCall ScriptStep ScriptedModel acheck check isolated load_model load_tools
-        FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
-        OfflineModel simulator_url
+        CheckFailed Expect Fault FaultSwitch OfflineModel ScriptCall ScriptStep ScriptedModel SimulatorState acheck
+        check database_rows isolated load_model load_tools simulator_url temporal_local temporal_skipping until
     """,
 }
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
+
+UNEXPORTED = """
+    Application ApprovalRequest Cause ChatModel CheckReport Confirmation Conversation Decided Declared Decorator
+    EffectOptions Ending JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase Pipeline PlanLine Prospect
+    RawCall Residual ResidualStatus Revocation Saga SagaPreview SagaTool SessionState Simulator Snapshot StepPreview
+    StepReport ThreadState ToolOptions Totals TransactionBlock Trial Usage Used Verdict
+"""
+"""The other classes in public signatures. Export one only if users have to write its name."""
 
 DOCUMENTATION = [
     ROOT / "README.md",
@@ -85,68 +82,38 @@ def test_the_public_names_are_unchanged_and_can_be_imported(package: str) -> Non
         assert getattr(module, name).__module__, name
 
 
-OPAQUE = {
-    "GraphTurn",
-    "AuditLog",
-    "Connection",
-    "ContextCache",
-    "Feed",
-    "SessionState",
-    "Decorator",
-    "KeepOpenMiddleware",
-    "LedgerSummaryMiddleware",
-    "SagaTool",
-    "Settings",
-    "Tool",
-    "TurnMiddleware",
-}
-"""Users only pass these on: their members are not public."""
-
-GIVEN = {
-    "Conversation.__init__",
-    "Rows.__init__",
-    "Saga.__init__",
-    "TransactionBlock.__init__",
-}
-"""Users receive these objects, and never create them."""
+def names_used_in(path: Path, package: str) -> set[str]:
+    """The names that a file imports from a package. For a page, also those that its code calls or its text quotes."""
+    text = path.read_text("utf-8")
+    imports = re.findall(rf"from {re.escape(package)} import (\([^)]*\)|.*)", text)
+    names = set(re.findall(r"\w+", " ".join(imports)))
+    if path.suffix == ".md":
+        names.update(re.findall(rf"{re.escape(package)}\.(\w+)", text))
+        names.update(re.findall(r"(?<![\w.])(\w+)\(", text))
+        names.update(re.findall(r"`(\w+)`", text))
+    return names
 
 
-def exported() -> dict[str, object]:
-    return {name: getattr(import_module(package), name) for package, names in PUBLIC.items() for name in names.split()}
+@pytest.mark.parametrize("package", PUBLIC)
+def test_the_documentation_or_an_example_needs_every_public_name(package: str) -> None:
+    used = {name for path in DOCUMENTATION for name in names_used_in(path, package)}
+
+    assert set(PUBLIC[package].split()) - used == set(), "show users what it is for, or don't export it"
 
 
-def signatures() -> Iterator[tuple[str, object]]:
-    """Each annotation of the public functions, fields, properties and methods, with its place."""
-    public = exported()
-    tools = {name for name, value in public.items() if isinstance(value, SagaTool)}
-    for name in public.keys() - OPAQUE - tools:
-        parts = {name: public[name]}
-        for member, value in vars(public[name]).items() if isinstance(public[name], type) else ():
-            if member == "__init__" or not member.startswith("_"):
-                parts[f"{name}.{member}"] = getattr(value, "fget", value)
-        for place in parts.keys() - GIVEN:
-            for hint in getattr(parts[place], "__annotations__", {}).values():
-                yield place, hint
+def test_no_internal_class_appears_in_a_public_signature() -> None:
+    assert sorted(unexported_types(PUBLIC)) == sorted(UNEXPORTED.split())
 
 
-def our_classes(hint: object) -> Iterator[str]:
-    """The names of this package's classes in an annotation."""
-    origin = get_origin(hint) or hint
-    # pydantic attributes RootModel[...] to the module that first uses it.
-    if isinstance(origin, type) and origin.__module__.startswith("countermand") and "[" not in origin.__name__:
-        yield origin.__name__
-    for argument in cast("list[object]", hint) if isinstance(hint, list) else get_args(hint):
-        yield from our_classes(argument)
-
-
-def test_every_class_in_a_public_signature_is_exported() -> None:
-    public = exported()
-
-    assert {(place, name) for place, hint in signatures() for name in our_classes(hint) if name not in public} == set()
+def documented() -> dict[str, object]:
+    """All that the API reference describes."""
+    return {**exported(PUBLIC), **unexported_types(PUBLIC)}
 
 
 def test_no_public_signature_takes_seconds_as_a_float() -> None:
-    assert [place for place, hint in signatures() if hint in (float, float | None)] == []
+    annotations = [found for name, value in documented().items() for found in annotations_of(name, value)]
+
+    assert [place for place, hint in annotations if hint in (float, float | None)] == []
 
 
 UNDESCRIBED = {"Money", "Tool"}
@@ -162,7 +129,7 @@ def description_of(kind: type) -> str:
 def test_every_public_field_and_enum_member_is_described() -> None:
     missing = [
         f"{name}.{field}"
-        for name, value in exported().items()
+        for name, value in documented().items()
         if isinstance(value, type) and name not in OPAQUE | UNDESCRIBED
         for field in getattr(value, "__members__", value.__annotations__)
         if not field.startswith("_") and f"\n    {field}: " not in description_of(value)

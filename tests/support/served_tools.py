@@ -12,7 +12,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.testing import CheckReport, Fault, acheck
+from countermand.testing import Fault, acheck
+from countermand.testing.checking import CheckReport
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import ACCOUNTS
 from order_desk.testing import WorldUnderTest

@@ -72,8 +72,8 @@ def replay_bundle(
 
     Example::
 
-        def test_a_sold_out_trip_is_undone():
-            replay_bundle(agent, Path("sold_out.json"), real=["book_flight"], state=airline.bookings)
+        def test_a_sold_out_trip_is_undone(replay):
+            replay(agent, "sold_out.json", real=["book_flight"], state=airline.bookings)
     """
     if fault and not ending:
         raise OptionInvalid('a run with a fault differs from its bundle: say how it must end, as ending="compensated"')

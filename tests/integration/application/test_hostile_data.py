@@ -38,8 +38,7 @@ from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
 from countermand.testing.replay.bundle import load_bundle
-from countermand.tools import ExternalResult
-from countermand.tools.langchain.results import AnyResults
+from countermand.tools.langchain.results import AnyResults, ExternalResult
 from tests.support.histories import HISTORIES
 from tests.support.histories.files import load_histories
 from tests.support.own_graphs import GO, THREAD

@@ -23,12 +23,13 @@ from typing_extensions import override
 from countermand import Budget, Countermand, ModelBudgets, Money, Principal, SagaReport, SagaRolledBack
 from countermand.agents import LedgerSummaryMiddleware
 from countermand.agents.turn.workflow import usage_in
-from countermand.saga import ApprovalRequest, CauseKind
+from countermand.saga import CauseKind
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import verify
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until

@@ -21,7 +21,6 @@ from langgraph.types import interrupt
 from temporalio.client import Client
 
 from countermand import (
-    Conversation,
     Countermand,
     CountermandError,
     IdempotencyError,
@@ -32,6 +31,7 @@ from countermand import (
     read_only,
 )
 from countermand.agents import ServedGraph
+from countermand.application.conversation import Conversation
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.stuck import why_stuck

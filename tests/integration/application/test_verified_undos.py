@@ -32,10 +32,10 @@ from countermand import (
 )
 from countermand.operations import settled
 from countermand.runtime.audit_log import log_location
-from countermand.saga import ResidualStatus
 from countermand.saga.audit.checks import read_leaf
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import UndoEntry
+from countermand.saga.model.reports import ResidualStatus
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
 

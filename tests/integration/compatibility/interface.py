@@ -11,11 +11,12 @@ from importlib import import_module
 from cyclopts import App
 
 from countermand import SagaState, Settings
-from countermand.agents import Ending
+from countermand.agents.turn.ending import Ending
 from countermand.cli.main import app
 from countermand.cli.terminal.console import ERROR, OPEN, USAGE, exit_code_of
 from countermand.settings import PREFIX
-from tests.integration.test_public_api import GIVEN, OPAQUE, PUBLIC
+from tests.integration.test_public_api import PUBLIC
+from tests.support.public_types import GIVEN, OPAQUE, unexported_types
 
 
 def interface() -> set[str]:
@@ -32,6 +33,9 @@ def _python_names() -> Iterator[str]:
                 yield from _parameters(f"{package}.{name}", value)
             elif isinstance(value, type) and name not in OPAQUE:
                 yield from _members(f"{package}.{name}", value)
+    for name, kind in unexported_types(PUBLIC).items():
+        if name not in OPAQUE:
+            yield from _members(name, kind)
 
 
 def _members(path: str, kind: type[object]) -> Iterator[str]:

@@ -5,7 +5,8 @@ from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ApplicationError
 
 from countermand import SagaReport, SagaState
-from countermand.saga import Cause, CauseKind
+from countermand.saga import CauseKind
+from countermand.saga.model.reports import Cause
 from countermand.saga.model.types import Outcome
 from countermand.testing.servers import until
 from tests.support.sagas.hand_written import (

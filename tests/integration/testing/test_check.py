@@ -29,8 +29,9 @@ from countermand import (
     read_only,
     restorable,
 )
-from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, ScriptedModel, check
-from countermand.tools import SagaTool
+from countermand.testing import CheckFailed, Fault, OfflineModel, ScriptedModel, check
+from countermand.testing.checking import CheckReport
+from countermand.tools.langchain.saga_tool import SagaTool
 from tests.support.tracker import Tracker
 
 FENCED = Guarantees(idempotent=True, rejects_late_calls=True)

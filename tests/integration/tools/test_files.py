@@ -28,8 +28,9 @@ from countermand import (
     UndoConflict,
 )
 from countermand.testing import until
-from countermand.tools import SagaTool, ToolDeclarationError
+from countermand.tools import ToolDeclarationError
 from countermand.tools.files import undoable
+from countermand.tools.langchain.saga_tool import SagaTool
 from tests.support.environments import ROOT
 from tests.support.file_trees import hashes
 from tests.support.keys import step_context

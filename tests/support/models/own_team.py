@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from temporalio.client import Client
 
 from countermand import Agent, CountermandPlugin, Team, Toolset
-from countermand.agents import ChatModel
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.extensions import ChatModel
 from order_desk.pack import DEMO
 from tests.support.models.desks import built
 from tests.support.sagas.env import SagaEnv, Talk

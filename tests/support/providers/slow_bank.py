@@ -18,7 +18,7 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.saga import PendingStep
+from countermand.saga.model.reports import PendingStep
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
 

@@ -24,11 +24,12 @@ from countermand.agents.swarm.lines import Line, split_into_pages
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.client import load_approver
-from countermand.saga import PlannedSaga, Saga, workflow_saga
+from countermand.saga import PlannedSaga, workflow_saga
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.transaction import Saga
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from countermand.tools.langchain.declaring import declare_typed

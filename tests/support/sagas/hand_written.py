@@ -10,8 +10,9 @@ from typing import NoReturn
 from temporalio import workflow
 
 from countermand import Policy, SagaReport, SagaRolledBack
-from countermand.saga import Saga, workflow_saga
+from countermand.saga import workflow_saga
 from countermand.saga.execution.resets import first_reached_after_reset
+from countermand.saga.transaction import Saga
 
 with workflow.unsafe.imports_passed_through():
     from tests.support.providers.faulty_tools import CallFaults, hold_money, hold_stock, send_note

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx2
 from temporalio.client import Client
 
-from countermand.saga import PendingStep
+from countermand.saga.model.reports import PendingStep
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.own_graphs import settings_for

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.testing import replay_bundle
+from countermand.testing.replay.run import replay_bundle
 from tests.integration.compatibility.travel import AGENCY, agent_of, application
 
 

@@ -12,7 +12,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from countermand import Plan, SagaReport, SagaState, Selection
-from countermand.operations import NotRevocable, preview_revoke
+from countermand.operations import NotRevocable
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -21,6 +21,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stuck import stranded_steps
+from countermand.saga.revocation.client import preview_revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.payments import CapturePayment

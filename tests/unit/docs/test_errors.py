@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from countermand import SagaState
-from countermand.saga import CauseKind, ResidualStatus
+from countermand.saga import CauseKind
+from countermand.saga.model.reports import ResidualStatus
 from tests.support.reader import ANY_TEXT
 from tests.unit.docs.blocks import ROOT, blocks_of, prose_of
 

@@ -19,8 +19,7 @@ from typing_extensions import TypedDict
 
 from countermand import ToolUnavailable
 from countermand.saga.model.values import EXACT_VALUE, load
-from countermand.tools import ExternalResult
-from countermand.tools.langchain.results import AnyResults
+from countermand.tools.langchain.results import AnyResults, ExternalResult
 
 
 class Cabin(Enum):

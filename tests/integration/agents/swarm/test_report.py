@@ -17,8 +17,8 @@ from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
 from countermand.cli.commands.swarm.report import as_csv, as_html
-from countermand.saga import Cause, CauseKind
-from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, StepReport
+from countermand.saga import CauseKind
+from countermand.saga.model.reports import Cause, Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.types import Outcome
 from order_desk.payments import authorize_payment, capture_payment
 from tests.support.sagas.env import DemoEnv

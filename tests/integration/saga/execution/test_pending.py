@@ -11,9 +11,10 @@ from temporalio.client import WorkflowHandle
 
 from countermand import Pending, PlannedStep, SagaReport, SagaState, StepContext, Toolset, compensable
 from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
-from countermand.saga import CauseKind, PendingStep, PlannedSaga
+from countermand.saga import CauseKind, PlannedSaga
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.model.keys import undo_key_of
+from countermand.saga.model.reports import PendingStep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.servers import until

@@ -34,7 +34,8 @@ from countermand import (
     irreversible,
     read_only,
 )
-from countermand.testing import OfflineModel, replay_bundle
+from countermand.testing import OfflineModel
+from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import settings_for
 

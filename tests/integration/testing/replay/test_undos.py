@@ -6,7 +6,7 @@ import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, CountermandError
-from countermand.testing import replay_bundle
+from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.agency import Agency, Bug, two_agents
 from tests.integration.testing.replay.recording import recorded, saved
 from tests.support.own_graphs import Desk

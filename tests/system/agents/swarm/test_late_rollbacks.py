@@ -2,9 +2,9 @@
 
 import pytest
 
-from countermand.agents import Ending
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter
+from countermand.agents.turn.ending import Ending
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.ids import RESIDUALS
 from tests.support.sagas.env import DemoEnv
