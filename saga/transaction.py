@@ -76,15 +76,6 @@ class Saga:
 
         return cast("ResultT", await self._guard.call(admit))
 
-    async def undo_to(self, step_no: int) -> None:
-        """Undo all steps after ``step_no`` in reverse order, and continue from there; 0 keeps none.
-
-        Raises:
-            ToolRefused: There is no such step, or an irreversible step has run.
-            SagaFailed: The saga can only be rolled back now.
-        """
-        await self._guard.saga.undo_to(step_no)
-
     def report(self) -> SagaReport:
         """The saga's state and steps, as they are now."""
         return self._guard.report()

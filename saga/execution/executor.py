@@ -10,8 +10,8 @@ A step is entered in the ledger before its call is sent, so a rollback knows eve
 The *pivot* is the first irreversible step. Once it may have had its effect, the saga undoes nothing. A tool with
 ``outbox=True`` avoids that: its calls are *queued*, and are made only at the commit.
 
-A *savepoint* is a step to which a saga goes back with ``undo_to``, and from which it continues. In a *reset*, an
-operator sets the workflow back to an earlier event, although the later calls have had their effects (``resets.py``).
+In a *reset*, an operator sets the workflow back to an earlier event, although the later calls have had their effects
+(``resets.py``).
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from temporalio import workflow
 from countermand.saga.execution.journal import limit_reached
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.rollback import go_back, hold_residuals, keep_finished, roll_back, undo_all_steps
+from countermand.saga.execution.rollback import hold_residuals, keep_finished, roll_back, undo_all_steps
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import StepRunner
 from countermand.saga.execution.undo import residuals_of, undo_step
@@ -81,7 +81,7 @@ class Executor:
         self._runner = StepRunner(self._ledger)
         self._flaw: Cause | None = None
         self._rollback: asyncio.Task[None] | None = None
-        # No other undo, no commit and no new call may overlap with an ``undo_to``.
+        # No other undo, no commit and no new call may overlap with a ``discard``.
         self._undoing = asyncio.Lock()
 
         # Recovery finds a saga by its state in the search attributes. A client may set that state as it starts the
@@ -244,66 +244,19 @@ class Executor:
             # If the irreversible call turns out to have had no effect, there is no pivot, and the cancel counts.
             self.check_open()
 
-    async def undo_to(self, step_no: int) -> None:
-        """Undo all steps after ``step_no`` in reverse order, and continue from there; no cancel interrupts it.
-
-        Raises:
-            ToolRefused: There is no such step, or an irreversible step has run, or is running.
-            SagaFailed: An undo failed, or the saga takes no further steps.
-        """
-        async with self._undoing:
-            await self._undo_to(step_no)
-
     async def discard(self, step: Step) -> None:
         """Undo a step that no other step builds on, such as a reservation that was never used."""
         async with self._undoing:
-            # Meanwhile an ``undo_to`` may have undone the step, or a rollback may have become due.
+            # A rollback may have become due meanwhile.
             if not self.stopping and step.compensation is Compensation.NONE:
                 step.compensation = Compensation.PENDING
                 await uninterrupted(undo_step(self._ledger, step))
 
     async def wait_for_undos(self) -> None:
-        """Wait until no ``undo_to`` is under way."""
-        # Another ``undo_to`` may take the lock before this task runs again.
+        """Wait until no ``discard`` is under way."""
+        # Another ``discard`` may take the lock before this task runs again.
         while self._undoing.locked():
             await workflow.wait_condition(lambda: not self._undoing.locked())
-
-    async def _undo_to(self, step_no: int) -> None:
-        """Go back to a savepoint. The saga fails unless every step that it undoes is then known to be gone."""
-        self.check_open()
-        self._check_savepoint(step_no)
-        if conflict := await self._conflict_after_reset(f"undo_to {step_no}"):
-            raise self._ledger.fail(conflict)
-
-        # This stops at an undo that fails: the rollback that follows retries that undo before it undoes earlier steps.
-        await uninterrupted(go_back(self._ledger, step_no))
-
-        begun = [step for step in self.steps[step_no:] if step.compensation is not Compensation.NONE]
-        unfinished = [step for step in begun if not step.leaves_no_effect]
-        if unfinished:
-            # Such a step was undone, but its call got no answer, and the request may still arrive for some minutes.
-            are_only_watched = all(step.awaits_check for step in unfinished)
-            why = "can't wait for a late request" if are_only_watched else "failed"
-            raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} {why}"))
-        # Temporal delivers a cancel only once, and ``uninterrupted`` has swallowed any that arrived meanwhile.
-        self.check_open()
-
-    def _check_savepoint(self, step_no: int) -> None:
-        """Raise ``ToolRefused`` unless the saga can go back to a step. A model reads the message."""
-        if not 0 <= step_no <= len(self.steps):
-            choices = "".join(f", {step.no} ({step.tool.name})" for step in self.steps)
-            raise ToolRefused(f"there is no step {step_no}: name the last step to keep: 0 (none){choices}")
-        launched = [step for step in self.steps if step.task is not None]
-        if any(step.irreversible and step.outcome is not Outcome.REFUSED for step in launched):
-            raise ToolRefused(
-                "a step that can't be undone has run, so the steps before it stay too: continue with the task"
-            )
-
-    async def _conflict_after_reset(self, point: str) -> Cause | None:
-        """Return why a workflow that was reset can't pass ``point``, given what its earlier runs did; else None."""
-        if not first_reached_after_reset(point):
-            return None
-        return await reset_conflict(self._ledger)
 
     async def commit(self) -> SagaReport:
         """Make the queued calls, close the saga and keep its effects.
@@ -321,7 +274,7 @@ class Executor:
             # The saga was closed before, with its effects in place.
             return self.report()
 
-        if conflict := await self._conflict_after_reset("commit"):
+        if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)):
             # ``check_open`` raises this.
             self._ledger.fail(conflict)
         self.check_open()

@@ -1,4 +1,4 @@
-"""The ways to undo a saga's steps: all of them, only the unfinished ones, or back to a savepoint.
+"""The ways to undo a saga's steps: all of them, or only the unfinished ones.
 
 A rollback first stops the running steps. It then undoes the steps in strict reverse order of their start, and its
 caller waits only for the undos that can run now. Say the undo of step 2 meets an outage::
@@ -25,7 +25,7 @@ from countermand.saga.execution.resets import first_reached_after_reset, orphane
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import ask_probe
-from countermand.saga.execution.undo import await_undo, check_inline, rollback_state, undo_step, waiting_undos
+from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
@@ -67,7 +67,7 @@ async def keep_finished(ledger: Ledger) -> None:
             # For an irreversible step, this means that ``probe_pivot`` has yet to find its outcome.
             step.compensation = Compensation.PENDING
 
-    await undo_steps_after(ledger, 0)
+    await undo_in_reverse(ledger)
     state = rollback_state(ledger.steps, revoked=False)
     ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
 
@@ -166,7 +166,7 @@ def _is_complete(ledger: Ledger) -> bool:
 async def undo_all_steps(ledger: Ledger) -> None:
     """Undo every step that can be undone, whether or not the saga is past its pivot."""
     ledger.enter(SagaState.COMPENSATING)
-    await undo_steps_after(ledger, 0)
+    await undo_in_reverse(ledger)
     # Past the pivot, only a revocation gets here.
     state = rollback_state(ledger.steps, revoked=ledger.pivoted)
     # A saga that is still compensating must not enter that state again, which would publish it a second time.
@@ -174,37 +174,15 @@ async def undo_all_steps(ledger: Ledger) -> None:
         ledger.enter(state)
 
 
-async def go_back(ledger: Ledger, step_no: int) -> None:
-    """Undo the steps after a savepoint, up to the first failure, and run their checks for late effects.
-
-    The checks can't be left for later. The saga may make the same calls again, and a check could then mistake the
-    effect of a new call for a late effect of the old one.
-    """
-    await undo_steps_after(ledger, step_no, stop_at_failure=True)
-    later = ledger.steps[step_no:]
-    for step in reversed(later):
-        if any(other.may_be_in_effect for other in later):
-            # An undo or a check has failed, so the saga will be rolled back, which runs the remaining checks.
-            return
-        await check_inline(ledger, step)
-
-
-async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: bool = False) -> None:
-    """Stop and undo the steps after ``step_no``, the last one first. Undos behind a failing undo stay pending.
-
-    Args:
-        ledger: The saga's ledger.
-        step_no: The last step to keep; 0 keeps none.
-        stop_at_failure: For a saga that is to continue: wait for an undo that is pending at its provider, and stop at
-            the first undo that fails.
-    """
-    later = ledger.steps[step_no:]
-    await _stop(later)
+async def undo_in_reverse(ledger: Ledger) -> None:
+    """Stop and undo the steps, the last one first. Undos behind a failing undo stay pending."""
+    steps = [*ledger.steps]
+    await _stop(steps)
     # Their calls leave the outbox, so that no later commit makes them.
-    for step in later:
+    for step in steps:
         step.queued = False
 
-    to_undo = [step for step in reversed(later) if _needs_undo(step)]
+    to_undo = [step for step in reversed(steps) if _needs_undo(step)]
     for step in to_undo:
         step.compensation = Compensation.PENDING
 
@@ -215,10 +193,6 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
             unfinished.append(step)
             continue
         await undo_step(ledger, step)
-        if stop_at_failure:
-            await await_undo(ledger, step)
-            if step.may_be_in_effect:
-                return
         if not step.leaves_no_effect:
             unfinished.append(step)
 

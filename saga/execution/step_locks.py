@@ -318,8 +318,8 @@ async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
 def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
     """The state of an action that one of the saga's own steps has claimed; None if no such step may have an effect.
 
-    ``before`` is the number of the step that asks. It can't reuse the result of a later step, because ``undo_to`` may
-    undo that step alone.
+    ``before`` is the number of the step that asks. It can't reuse the result of a later step, which a rollback
+    undoes first.
     """
     for step in steps:
         # A step that has only reused a result has no claim, and one that was refused or undone has freed the action.

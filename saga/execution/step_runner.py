@@ -11,7 +11,7 @@ these stages, any of which may refuse the step::
 
 An unknown step fails the saga, unless its tool is allowed to fail and the step can be undone at once.
 
-A step is *stopped* by a rollback or an ``undo_to``, which then also undoes it. It is *withdrawn* if its client has
+A step is *stopped* by a rollback, which then also undoes it. It is *withdrawn* if its client has
 cancelled this call alone. A tool is *repeatable* if a retry is safe: it is idempotent, or only reads. A *pending* call
 was accepted by its provider, which finishes it later. ``step.py`` explains stray attempts, watches and checks.
 """
@@ -292,8 +292,8 @@ class StepRunner:
             if not step.stopped:
                 await check_inline(self._ledger, step)
 
-        # A step still awaits a check if its late request could take longer than a caller should wait. If a rollback or
-        # an ``undo_to`` has stopped the step meanwhile, that runs its checks.
+        # A step still awaits a check if its late request could take longer than a caller should wait. If a rollback
+        # has stopped the step meanwhile, that runs its checks.
         is_left_unchecked = step.awaits_check and not step.stopped
         is_not_undone = step.outcome is Outcome.UNKNOWN and step.may_be_in_effect
         if is_left_unchecked or is_not_undone:

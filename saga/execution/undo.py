@@ -99,7 +99,7 @@ def _is_spent(step: Step, ledger: Ledger) -> bool:
         return False
     for other in ledger.steps:
         is_later_purchase = other.no > step.no and other.tool.price is not None
-        # The saga is being rolled back, or an ``undo_to`` has tried to undo that purchase.
+        # The saga is being rolled back, or has tried to undo that purchase alone.
         should_be_gone = ledger.failure is not None or other.compensation is not Compensation.NONE
         if is_later_purchase and should_be_gone and other.may_be_in_effect:
             return True

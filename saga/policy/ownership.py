@@ -82,12 +82,6 @@ def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
     return [id_ for id_ in owned if id_.partition("/")[0] in needed_kinds]
 
 
-def checked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> dict[str, str]:
-    """Return the kinds of a tool's arguments that are checked for ownership, by their fields."""
-    named = kinds_in(tool.args, tool.trust.argument_ids)
-    return {field: kind for field, kind in named.items() if kind and _is_checked(tool, kind, tools)}
-
-
 def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
     """Return the arguments that are named like ids, but are not checked for ownership."""
     named = kinds_in(tool.args, tool.trust.argument_ids)

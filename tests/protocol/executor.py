@@ -52,20 +52,13 @@ def answered(run: Run, tools: tuple[Tool, ...], no: int, outcome: Call) -> Run:
     return run._replace(state="failed") if outcome == "unknown" and run.state == "open" else run
 
 
-def go_back(run: Run, tools: tuple[Tool, ...], savepoint: int, rules: Rules) -> Run | None:
-    """The run as it begins to undo the steps after a savepoint, or None if it may not: ``Saga.undo_to``."""
-    if pivoted(run, tools) or not _is_open(run, tools, rules):
-        return None
-    return _to_undo(stopped(run, savepoint), tools, savepoint)._replace(state="going back")
-
-
-def stopped(run: Run, savepoint: int = 0) -> Run:
-    """The run without the calls and undos that were running after a savepoint: ``_stop``."""
+def stopped(run: Run) -> Run:
+    """The run without the calls and undos that were running: ``_stop``."""
     stopped = tuple(
         Step("unknown" if step.call in SENT else step.call, "failed" if step.undo in SENT else step.undo)
-        for step in run.steps[savepoint:]
+        for step in run.steps
     )
-    return _not_due(run._replace(steps=run.steps[:savepoint] + stopped))
+    return _not_due(run._replace(steps=stopped))
 
 
 def with_orphans(run: Run, earlier: Ledger) -> Run:
@@ -89,7 +82,7 @@ def roll_back(run: Run, tools: tuple[Tool, ...], rules: Rules, *, orphans: bool)
 
 def revoke(run: Run, tools: tuple[Tool, ...]) -> Run:
     """The run as it begins to undo everything that can be undone: ``undo_all_steps``."""
-    return _to_undo(run, tools, 0)._replace(state="compensating")
+    return _to_undo(run, tools)._replace(state="compensating")
 
 
 def _not_due(run: Run) -> Run:
@@ -98,21 +91,20 @@ def _not_due(run: Run) -> Run:
     return run._replace(steps=tuple(step._replace(undo=back.get(step.undo, step.undo)) for step in run.steps))
 
 
-def _to_undo(run: Run, tools: tuple[Tool, ...], savepoint: int) -> Run:
+def _to_undo(run: Run, tools: tuple[Tool, ...]) -> Run:
     """Mark what has to be undone."""
     return run._replace(
-        steps=run.steps[:savepoint]
-        + tuple(
+        steps=tuple(
             step._replace(undo="due again" if step.undo else "due")
             if step.may_be_in_effect and tool != "irreversible" and step.call not in SENT
             else step
-            for step, tool in zip(run.steps[savepoint:], tools[savepoint:], strict=True)
+            for step, tool in zip(run.steps, tools, strict=True)
         )
     )
 
 
 def may_undo(run: Run, no: int, rules: Rules) -> bool:
-    """Whether a step may be undone now: ``undo_steps_after``."""
+    """Whether a step may be undone now: ``undo_in_reverse``."""
     due = [other for other, step in enumerate(run.steps) if step.undo in {"due", "due again"}]
     busy = any(step.undo == "sent" for step in run.steps)
     return no in due and not busy and no == (max(due) if Rule.REVERSE in rules else min(due))
@@ -129,13 +121,10 @@ def undone(run: Run, no: int, *, success: bool, rules: Rules, unordered: Collect
                 run = change(run, other, undo="residual")
         return change(run, no, undo="residual")
     run = change(run, no, undo="failed")
-    return _not_due(run)._replace(state="failed") if run.state == "open" or Rule.FAILED_UNDO in rules else run
+    return _not_due(run)._replace(state="failed")
 
 
 def closed(run: Run) -> Run:
     """The run after its last undo."""
-    if run.state == "going back":
-        failed = any(step.undo == "failed" for step in run.steps)
-        return run._replace(state="failed" if failed else "open")
     left = any(step.undo == "residual" for step in run.steps)
     return run._replace(state="needs attention" if left else "compensated")

@@ -20,10 +20,9 @@ class Rule(Enum):
     VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.evidence:verified_undo"
     TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:Attempts.limited"
     STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:_stop"
-    REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_steps_after"
+    REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_in_reverse"
     STRICT_ORDER = "Earlier undos wait for one that fails", "saga.execution.undo:waiting_undos"
     UNDO_KEY = "All attempts at an undo have one idempotency key", "saga.execution.step:Step.undo_key"
-    FAILED_UNDO = "Going back to a savepoint stops at a failed undo", "saga.execution.executor:Executor.undo_to"
     CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:Executor.check_open"
     UNINTERRUPTED = "No cancel interrupts a rollback", "saga.model.in_workflow:uninterrupted"
     PIVOT = "After an irreversible step, nothing is undone", "saga.execution.rollback:roll_back"
@@ -38,7 +37,6 @@ class Rule(Enum):
         "saga.execution.step_runner:StepRunner._may_run",
     )
     RESET_UNDONE = "A reset run does not call what an earlier run undoes", "saga.execution.resets:reset_conflict"
-    RESET_BACK = "A reset run looks at earlier runs before it goes back", "saga.execution.executor:Executor.undo_to"
     SAME_RUN = (
         "A recovery undoes nothing if the saga was reset since",
         "saga.recovery.undo_saga:UndoSaga.run",

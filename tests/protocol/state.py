@@ -20,12 +20,12 @@ later step; it is undone when the provider is back, or an operator gives it up.
 """
 
 RunState = Literal[
-    "", "open", "failed", "going back", "compensating", "committed", "compensated", "needs attention", "held",
+    "", "open", "failed", "compensating", "committed", "compensated", "needs attention", "held",
     "lost", "lost residuals",
 ]  # fmt: skip
 """The state of a workflow; empty if it does not exist.
 
-``failed``: it takes no more steps. ``going back``: to a savepoint. ``needs attention``: it has residuals, and starts
+``failed``: it takes no more steps. ``needs attention``: it has residuals, and starts
 the workflow that holds them; then they are ``held``. ``lost``: it was terminated or timed out; ``lost residuals``:
 while it needed attention.
 """
@@ -36,7 +36,7 @@ SENT = frozenset({"sent", "sent again", "alone"})
 IN_ORDER = frozenset({"due", "due again", "sent"})
 """Undos of a rollback that have not ended; it runs one after the other."""
 
-RUNNING = frozenset({"open", "failed", "going back", "compensating", "needs attention"})
+RUNNING = frozenset({"open", "failed", "compensating", "needs attention"})
 
 
 class Step(NamedTuple):

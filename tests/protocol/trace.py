@@ -136,10 +136,10 @@ class Trace:
         self._runs = runs
 
     def _settled(self) -> set[Run]:
-        """The states after rollbacks and ways back that have nothing left to undo."""
+        """The states after rollbacks that have nothing left to undo."""
         return {
             executor.closed(run)
-            if run.state in {"going back", "compensating"} and not any(step.undo in IN_ORDER for step in run.steps)
+            if run.state == "compensating" and not any(step.undo in IN_ORDER for step in run.steps)
             else run
             for run in self._runs
         }
@@ -157,9 +157,6 @@ class Trace:
             yield run._replace(state="committed")
         for no in self._unsent:
             run = executor.change(run, no, call="unknown")
-        for savepoint in range(len(tools)):
-            if (back := executor.go_back(run, tools, savepoint, ALL_RULES)) is not None:
-                yield back
         if any(tool == "irreversible" and step.call in SENT for tool, step in zip(tools, run.steps, strict=True)):
             # It is left to finish.
             return

@@ -49,8 +49,6 @@ def saga(state: State, rules: Rules) -> Successors:
             if executor.may_call(state.saga, state.tools, no, rules):
                 yield from _call(state, no, rules)
     yield from _commit(state, rules)
-    if not executor.is_busy(state.saga):
-        yield from _go_back(state, rules)
     yield from _roll_back(state, rules)
 
 
@@ -62,18 +60,6 @@ def _commit(state: State, rules: Rules) -> Successors:
         yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
     else:
         yield "commit", record(state, "saga", run._replace(state="committed"))
-
-
-def _go_back(state: State, rules: Rules) -> Successors:
-    run = state.saga
-    conflict = run.reset and Rule.RESET_BACK in rules and _conflict(state, len(state.tools), rules)
-    for savepoint in range(len(state.tools)):
-        back = executor.go_back(run, state.tools, savepoint, rules)
-        if back is not None and any(step.undo in {"due", "due again"} for step in back.steps):
-            if conflict:
-                yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
-                return
-            yield f"go back to step {savepoint}", record(state, "saga", back)
 
 
 def _call(state: State, no: int, rules: Rules) -> Successors:
@@ -125,7 +111,7 @@ def undo(state: State, role: Role, run: Run, rules: Rules) -> Successors:
     for no in range(len(run.steps)):
         if executor.may_undo(run, no, rules):
             yield f"undo {no + 1}", record(state, role, executor.change(run, no, undo="sent"))
-    if run.state in {"going back", "compensating"} and not any(step.undo in IN_ORDER for step in run.steps):
+    if run.state == "compensating" and not any(step.undo in IN_ORDER for step in run.steps):
         ended = executor.closed(run)
         yield f"the {role} is {ended.state}", record(_checked_again(state, run, rules), role, ended)
     if run.state == "needs attention" and Rule.RESIDUALS in rules:

@@ -33,8 +33,8 @@ BREAKS = {
         history="cancelled",
         change=Change(
             file="saga/execution/rollback.py",
-            old="in reversed(later) if",
-            new="in later if",
+            old="in reversed(steps) if",
+            new="in steps if",
         ),
         command="activity step:3:undo (void_or_refund_payment)",
         message="issues activity step:2:undo (release_stock) instead, which the history has at event",

@@ -117,7 +117,7 @@ EXECUTOR = {
         (Change("saga/model/in_workflow.py", "await asyncio.shield(task)\n", "await task\n"),),
     ),
     "without the check for a swallowed cancel": Mutation(
-        f"{_EXECUTION}/test_cancel.py::test_a_cancel_during_undo_to_undoes_the_remaining_steps_too",
+        f"{_EXECUTION}/test_cancel.py::test_a_swallowed_cancel_still_stops_the_saga",
         (Change("saga/execution/executor.py", "            self._ledger.fail(cancelled)\n", "            pass\n"),),
     ),
     "without the probe": Mutation(
@@ -142,7 +142,7 @@ EXECUTOR = {
     ),
     "with the undos in forward order": Mutation(
         f"{_EXECUTION}/test_outcomes.py::test_steps_are_undone_in_reverse",
-        (Change("saga/execution/rollback.py", "in reversed(later) if", "in later if"),),
+        (Change("saga/execution/rollback.py", "in reversed(steps) if", "in steps if"),),
     ),
 }
 

@@ -65,13 +65,11 @@ def make_once(what: str) -> dict[str, str]:
 
 
 @workflow.defn
-class MakeThrice:
+class MakeTwice:
     @workflow.run
     async def run(self, what: str) -> SagaReport:
         tool = served_tools()["make_once"]
         async with workflow_saga() as saga:
-            await saga.run(tool, {"what": what})
-            await saga.undo_to(0)
             await asyncio.gather(saga.run(tool, {"what": what}), saga.run(tool, {"what": what}))
         return saga.report()
 
@@ -379,11 +377,9 @@ async def test_plans_teams_batches_and_own_workflows_share_it(sagas: Countermand
         _commit(maker, Principal(), make_once, "hat")
 
         client = await maker.client()
-        async with Worker(
-            client, task_queue="own", workflows=[MakeThrice], workflow_runner=UnsandboxedWorkflowRunner()
-        ):
-            report = await client.execute_workflow(MakeThrice.run, "cap", id=uuid.uuid4().hex, task_queue="own")
-    assert (MADE, _repeats(report)) == (["hat", "cap"], [False, False, True])
+        async with Worker(client, task_queue="own", workflows=[MakeTwice], workflow_runner=UnsandboxedWorkflowRunner()):
+            report = await client.execute_workflow(MakeTwice.run, "cap", id=uuid.uuid4().hex, task_queue="own")
+    assert (MADE, _repeats(report)) == (["hat", "cap"], [False, True])
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import InjectedToolArg
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, RetryPolicy
 from typing_extensions import override
 
@@ -134,6 +135,25 @@ def test_a_script_that_a_middleware_repeats_has_its_effects_once(sagas: Counterm
 
     sagas.wrap(programmer([desk.book], "book(what='a')\nbook(what='a')", middleware=[twice])).invoke(GO, THREAD)
     assert desk.made == desk.booked == ["a", "a"]
+
+
+@pytest.mark.parametrize(
+    ("script", "sibling"),
+    [("mail()", {"name": "book", "args": {"what": "car"}}), ("book(what='car')", {"name": "mail", "args": {}})],
+)
+def test_a_pivot_waits_for_the_other_effects_of_its_message(
+    sagas: Countermand, desk: Desk, script: str, sibling: dict[str, Any]
+) -> None:
+    @irreversible(approval="never")
+    def mail() -> str:
+        desk.made.append("mail")
+        return "sent"
+
+    calls = [{"name": "run_plan_script", "args": {"script": script}, "id": "1"}, {**sibling, "id": "2"}]
+    tools = ToolNode([mail, desk.book, plan_script_tool(mail, desk.book)])
+    with pytest.raises(SagaRolledBack, match="the script failed"):
+        sagas.wrap(chain(tools)).invoke({"messages": [AIMessage("", tool_calls=calls)]})
+    assert desk.made == []
 
 
 def test_a_script_can_not_choose_an_injected_argument(sagas: Countermand, desk: Desk) -> None:

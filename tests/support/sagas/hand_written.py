@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from temporalio import workflow
 
-from countermand import Policy, SagaReport, SagaRolledBack
+from countermand import Policy, SagaReport, SagaRolledBack, ToolRefused
 from countermand.saga import workflow_saga
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.transaction import Saga
@@ -145,43 +145,8 @@ class TimesOut:
 
 
 @workflow.defn(sandboxed=False)
-class UndoesDuringAFailure:
-    """Undoes back to its first step while that step fails."""
-
-    @workflow.run
-    async def run(self) -> SagaReport:
-        try:
-            async with workflow_saga() as saga:
-                first = asyncio.create_task(saga.run(hold_money, CallFaults(forward=("hangs_before", "hangs_before"))))
-                await workflow.wait_condition(lambda: bool(saga.report().steps))
-                await saga.run(hold_stock, CallFaults(undo=("hangs_before", "hangs_before")))
-                await saga.undo_to(1)
-                await first
-        except SagaRolledBack as error:
-            return error.report
-        return saga.report()
-
-
-@workflow.defn(sandboxed=False)
-class WaitsAfterAnUndo:
-    """Undoes back to its first step, and then waits until it is cancelled."""
-
-    @workflow.run
-    async def run(self) -> SagaReport:
-        try:
-            async with workflow_saga() as saga:
-                await saga.run(hold_money, CallFaults())
-                await saga.run(hold_stock, CallFaults())
-                await saga.undo_to(1)
-                await workflow.wait_condition(lambda: False)
-        except SagaRolledBack as error:
-            return error.report
-        return saga.report()
-
-
-@workflow.defn(sandboxed=False)
 class ChangesItsMind:
-    """Goes back to its beginning if it is reset, instead of sending an email."""
+    """Gives up if it is reset, instead of sending an email."""
 
     @workflow.run
     async def run(self) -> SagaReport:
@@ -189,9 +154,8 @@ class ChangesItsMind:
             async with workflow_saga() as saga:
                 await saga.run(hold_money, OK)
                 if first_reached_after_reset("another decision"):
-                    await saga.undo_to(0)
-                else:
-                    await saga.run(send_note, OK)
+                    raise ToolRefused("it has changed its mind")
+                await saga.run(send_note, OK)
         except SagaRolledBack as error:
             return error.report
         return saga.report()
@@ -206,7 +170,5 @@ WORKFLOWS = [
     HasTwoTransactions,
     LaunchesOneOfTwo,
     TimesOut,
-    UndoesDuringAFailure,
-    WaitsAfterAnUndo,
     ChangesItsMind,
 ]

@@ -11,7 +11,7 @@ from countermand.testing.servers import DEADLINE
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
 from tests.support.keys import is_of_saga, parsed
-from tests.support.sagas.scripted_saga import Script, UndoTo
+from tests.support.sagas.scripted_saga import Script
 
 ENDS_WITHIN = DEADLINE
 """Seconds within which every saga ends once its faults are over (I10)."""
@@ -107,9 +107,6 @@ def _expected(script: Script, tools: Toolset) -> set[int]:
     steps: list[str] = []
     kept: set[int] = set()
     for action in script.actions:
-        if isinstance(action, UndoTo):
-            kept = {no for no in kept if no <= action.step_no}
-            continue
         for name, _ in action.steps:
             steps.append(name)
             tool = tools[name]

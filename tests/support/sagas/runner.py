@@ -22,7 +22,7 @@ from tests.support.sagas import hand_written
 from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.invariants import ENDS_WITHIN, Judge
 from tests.support.sagas.moments import Act, recorded_moments
-from tests.support.sagas.scripted_saga import Do, Script, ScriptedSaga, UndoTo
+from tests.support.sagas.scripted_saga import Do, Script, ScriptedSaga
 
 WORKFLOWS = [ScriptedSaga, *hand_written.WORKFLOWS]
 
@@ -36,7 +36,7 @@ class Call(Frozen):
     faults: CallFaults
 
 
-Action = Call | tuple[Call, ...] | UndoTo
+Action = Call | tuple[Call, ...]
 
 
 def call(
@@ -161,8 +161,6 @@ async def saga_runner(client: Client, world: WorldUnderTest) -> AsyncGenerator[S
     await runner.replay()
 
 
-def _action(action: Action) -> Do | UndoTo:
-    if isinstance(action, UndoTo):
-        return action
+def _action(action: Action) -> Do:
     calls = (action,) if isinstance(action, Call) else action
     return Do(steps=tuple((one.tool, one.faults.model_dump(mode="json")) for one in calls))

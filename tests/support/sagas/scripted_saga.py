@@ -16,16 +16,10 @@ class Do(Frozen):
     steps: tuple[tuple[str, JsonObject], ...]
 
 
-class UndoTo(Frozen):
-    """Undo every step after ``step_no``."""
-
-    step_no: int
-
-
 class Script(Frozen):
     """What the workflow does. ``careless`` code swallows every exception, including cancellation."""
 
-    actions: tuple[Do | UndoTo, ...]
+    actions: tuple[Do, ...]
     careless: bool = False
 
 
@@ -39,9 +33,6 @@ class ScriptedSaga:
             async with workflow_saga() as saga:
                 for action in script.actions:
                     try:
-                        if isinstance(action, UndoTo):
-                            await saga.undo_to(action.step_no)
-                            continue
                         tools = served_tools()
                         calls = [saga.run(tools[name], tools[name].args(**args)) for name, args in action.steps]
                         await (asyncio.gather(*calls) if len(calls) > 1 else calls[0])

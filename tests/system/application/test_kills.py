@@ -24,7 +24,7 @@ from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.audit.audited_sagas import entries_of, in_the_log
 from tests.support.own_graphs import settings_for
-from tests.system.application import chat_app, forking_app, killed_app
+from tests.system.application import chat_app, forking_app, killed_app, script_app
 from tests.system.application.killed_app import Case
 
 CASES = [
@@ -123,6 +123,17 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
 
     print(endings)  # noqa: T201 - the figures in the guide
     assert endings.keys() == {"complete", "undone", "in doubt"}
+
+
+async def test_a_killed_script_continues_without_repeating_a_call(temporal_local: Client, tmp_path: Path) -> None:
+    settings = settings_for(temporal_local, tmp_path)
+    async with Countermand(name="scripts", settings=settings) as survivor:
+        async with _module(settings, script_app.__name__, str(tmp_path)) as (_, output):
+            await output.read()
+        assert len(_things(tmp_path, "*.booked")) == 2
+        await asyncio.to_thread(script_app.run, survivor, str(tmp_path), resume=True)
+
+    assert (len(_things(tmp_path, "*.booked")), _things(tmp_path, "*.cancelled")) == (3, [])
 
 
 async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effects(

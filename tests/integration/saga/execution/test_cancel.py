@@ -5,7 +5,6 @@ import pytest
 from countermand import SagaState
 from countermand.saga import CauseKind
 from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
-from tests.support.sagas.scripted_saga import UndoTo
 
 PLAN = (call("hold_stock"), (call("hold_money"), call("make_cluster")), call("write_route"))
 MOMENTS = [f"{no} do {edge}" for no in range(1, 5) for edge in ("begins", "ends")]
@@ -60,15 +59,6 @@ async def test_a_second_cancel_does_not_stop_the_rollback_of_the_first(runner: S
     assert finished.undone[-3:] == [3, 2, 1]
 
 
-async def test_a_cancel_during_undo_to_undoes_the_remaining_steps_too(runner: SagaRunner) -> None:
-    finished = await runner.run(
-        call("hold_stock"), call("hold_money"), UndoTo(step_no=1), call("make_cluster"), cancel_at=("2 undo begins",)
-    )
-
-    rolled_back_by_cancel(finished)
-    assert finished.undone == [2, 1]
-
-
 @pytest.mark.smoke
 async def test_a_cancelled_call_that_still_lands_is_undone(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money", "hangs_after"), cancel_at=("2 do ends",))
@@ -83,3 +73,7 @@ async def test_a_cancel_during_a_probe_undoes_everything(runner: SagaRunner) -> 
     )
 
     rolled_back_by_cancel(finished)
+
+
+async def test_a_swallowed_cancel_still_stops_the_saga(runner: SagaRunner) -> None:
+    rolled_back_by_cancel(await runner.run(*PLAN, cancel_at=("1 do begins",), careless=True))

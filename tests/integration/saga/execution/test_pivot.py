@@ -5,7 +5,6 @@ import pytest
 from countermand import SagaState
 from tests.support.sagas.hand_written import RaisesAfterThePivot
 from tests.support.sagas.runner import SagaRunner, call
-from tests.support.sagas.scripted_saga import UndoTo
 
 
 @pytest.mark.smoke
@@ -90,15 +89,6 @@ async def test_a_bug_after_the_pivot_undoes_nothing_and_needs_attention(runner: 
 
     assert finished.report.state is SagaState.NEEDS_ATTENTION
     assert [residual.step_no for residual in finished.report.residuals] == [1, 2]
-    assert finished.undone == []
-
-
-async def test_undo_to_is_refused_after_the_pivot(runner: SagaRunner) -> None:
-    finished = await runner.run(
-        call("hold_money"), call("send_note"), UndoTo(step_no=0), call("look_up"), careless=True
-    )
-
-    assert finished.report.state is SagaState.COMMITTED
     assert finished.undone == []
 
 

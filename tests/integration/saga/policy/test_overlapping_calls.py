@@ -8,7 +8,7 @@ from temporalio import workflow
 from temporalio.client import WorkflowHandle
 from temporalio.worker import Worker
 
-from countermand import Limit, Limits, Money, Policy, SagaReport, SagaRolledBack, ToolRefused
+from countermand import Limit, Limits, Money, Policy
 from countermand.saga import workflow_saga
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
@@ -40,31 +40,6 @@ class Concurrent:
     @workflow.signal
     def abandon_first(self) -> None:
         self._calls[0].cancel()
-
-
-@workflow.defn(sandboxed=False)
-class GoesBack:
-    """Goes back to several savepoints at once, while a call waits for its approval; then to none, while it fails."""
-
-    @workflow.run
-    async def run(self, savepoints: list[int]) -> tuple[list[str], SagaReport]:
-        answers: list[object] = []
-        try:
-            async with workflow_saga(policy=POLICY) as saga:
-                for amount in (1, 2, 3):
-                    await saga.run(BANK["debit"], Posting(account=saga.id, amount=amount))
-                waiting = asyncio.create_task(saga.run(BANK["debit"], Posting(account=saga.id, amount=900)))
-                await workflow.wait_condition(lambda: bool(saga.report().approvals))
-                answers += await asyncio.gather(waiting, *map(saga.undo_to, savepoints), return_exceptions=True)
-                answers.append([step.compensation.value for step in saga.report().steps[:3]])
-                await asyncio.gather(saga.undo_to(0), _give_up())
-        except SagaRolledBack as error:
-            return [*map(str, answers)], error.report
-        return [], saga.report()
-
-
-async def _give_up() -> None:
-    raise ToolRefused("it gives up")
 
 
 @pytest.fixture
@@ -106,21 +81,3 @@ async def test_an_effect_waits_for_an_earlier_one_until_that_is_abandoned(
     await saga.signal(Concurrent.abandon_first)
     await saga.result()
     assert [*booked[account].values()] == [50]
-
-
-async def test_overlapping_undos_withdraw_an_approval_and_undo_each_step_once(
-    entry_points: EntryPoints, account: str
-) -> None:
-    client = entry_points.client
-    async with Worker(client, task_queue=account, workflows=[GoesBack]):
-        answers, report = await client.execute_workflow(GoesBack.run, [999, 1, 2, 1], id=account, task_queue=account)
-
-    assert answers == [
-        "not run: the approval was withdrawn",
-        "there is no step 999: name the last step to keep: 0 (none), 1 (debit), 2 (debit), 3 (debit), 4 (debit)",
-        *["None"] * 3,
-        "['none', 'done', 'done']",
-    ]
-    assert [(step.compensation, step.undo_no) for step in report.steps[:3]] == [("done", 3), ("done", 2), ("done", 1)]
-    assert booked[account] == {}
-    await check_workflows(client, [account], [GoesBack])

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 
 from tests.support.providers.faulty_tools import CallFault, CallFaults
 from tests.support.sagas.runner import Action, Call, SagaRunner
-from tests.support.sagas.scripted_saga import UndoTo
 
 ALL: list[CallFault] = list(get_args(CallFault))
 # No saga can undo a mail that is sent after its timeout, and the provider accepts it.
@@ -45,14 +44,8 @@ cancels = st.lists(st.integers(1, 30), max_size=2, unique=True).map(tuple)
 
 @st.composite
 def plans(draw: st.DrawFn) -> list[Action]:
-    """Groups of steps and savepoints; a mail, if any, in the last group that has an effect; then a read."""
-    actions: list[Action] = []
-    count = 0
-    for group in draw(st.lists(groups, min_size=1, max_size=3)):
-        actions.append(group)
-        count += len(group)
-        if draw(st.integers(0, 5)) == 0:
-            actions.append(UndoTo(step_no=draw(st.integers(0, count))))
+    """Groups of steps; a mail, if any, in the last group that has an effect; then a read."""
+    actions: list[Action] = [*draw(st.lists(groups, min_size=1, max_size=3))]
     if draw(st.booleans()):
         last = [*draw(st.lists(calls, max_size=2)), draw(mails)]
         actions.append(tuple(draw(st.permutations(last))))
