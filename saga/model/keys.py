@@ -60,7 +60,7 @@ def call_key_of(step: StepId) -> str:
 
 
 def undo_key_of(call_key: str, suffix: str = "") -> str:
-    """Return the key of a call's undo. Each ``suffix`` gives another key, for an undo that has to be made anew."""
+    """Return the key of a call's undo. Each ``suffix`` gives another key, for an undo that has to be made again."""
     name = f"{call_key}:undo{suffix}"
     parts = _UUID.fullmatch(call_key)
     return _key(parts["step"], _Kind.UNDO, name) if parts else name
