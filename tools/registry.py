@@ -3,18 +3,18 @@
 A step has only its tool's name, so a registered tool undoes the calls of all processes and users. A tool that was made
 for one request may hold that user's account, and must never be registered. The constructor and ``add`` take the
 application's word for that. ``wrap`` may be called for each request, so it registers only module-level tools. As in
-pickle, these are the tools that can be reached from a variable of the module that has declared them::
+pickle, these are the tools that the module of their code, or of a callback, holds in a variable::
 
-    book = make_tool(shop_account)                            # module-level
+    @compensable(undo=cancel)
+    def book(city): ...                                       # module-level
 
     def handle(user):
         sagas.wrap(create_agent(model, [make_tool(user)]))    # not registered
 """
 
-import inspect
 import logging
-from collections.abc import Iterable, Iterator
-from typing import Any, cast
+from collections.abc import Iterable, Mapping
+from typing import cast
 from weakref import WeakValueDictionary
 
 from countermand.saga.model.errors import ToolDeclarationError
@@ -25,9 +25,6 @@ from countermand.tools import name_index
 logger = logging.getLogger("countermand")
 
 HOW_TO_REGISTER = "pass it to Countermand(...), or to sagas.add(...) when each process starts"
-
-_LONGEST_LIST = 1_000
-"""A longer list is data, which would take long to search."""
 
 
 class ToolRegistry:
@@ -100,7 +97,9 @@ class ToolRegistry:
         earlier = self._discovered.get(tool.name, declared).declaration
         # A notebook's cell that runs again replaces its tool. But say one run of a script has declared both, in a loop
         # over its users: then neither may undo the other's calls.
-        if earlier is not tool and earlier.site.frame is tool.site.frame and is_module_level(tool):
+        module = module_of(tool)
+        is_of_same_run = any(namespace is module for namespace in earlier.site.namespaces())
+        if earlier is not tool and is_of_same_run and earlier.site.has_code_of(tool.site):
             self._ambiguous.add(tool.name)
         tool.site.is_registered = True
         self._ever_discovered[id(tool)] = tool
@@ -141,8 +140,8 @@ class ToolRegistry:
             return False
         is_of_other_application = other.site.is_registered and id(other) not in self._ever_discovered
         # A script runs twice if it calls ``uvicorn.run("app:api")``, and under Streamlit for each click.
-        own = tool.site.variables
-        theirs = other.site.variables
+        own = module_of(tool) or {}
+        theirs = module_of(other) or {}
         is_copy = own is not theirs and "__file__" in own and own["__file__"] == theirs.get("__file__")
         return not is_of_other_application and not is_copy and is_module_level(other)
 
@@ -178,7 +177,7 @@ class ToolRegistry:
                 "tool of that name, or several. Unless the tool holds one user's account, run this when each process "
                 "starts: sagas.add(%s)",
                 tool.name,
-                _variable_of(tool) or tool.name,
+                _variable_in(module_of(tool) or {}, tool) or tool.name,
             )
         else:
             logger.warning(
@@ -189,30 +188,22 @@ class ToolRegistry:
 
 
 def is_module_level(tool: AnyTool) -> bool:
-    """Whether the module that has declared a tool holds it: in a variable, a list, a toolset or a middleware."""
-    values = tool.site.variables.copy().values()
-    return any(_is_tool(member, tool) for value in values for member in _with_members(value))
+    """Whether every process that imports a tool's module has that tool."""
+    return module_of(tool) is not None
 
 
-def _variable_of(tool: AnyTool) -> str | None:
-    return next((name for name, value in tool.site.variables.copy().items() if _is_tool(value, tool)), None)
+def module_of(tool: AnyTool) -> Mapping[str, object] | None:
+    """The global variables of the module that defines one of a tool's functions, and holds the tool; or None."""
+    return next((namespace for namespace in tool.site.namespaces() if _variable_in(namespace, tool)), None)
 
 
-# A module's variable may be a proxy, which fails outside of a request. So these functions look only at a value's type,
-# and avoid even ``isinstance``, which reads an attribute.
-
-
-def _is_tool(value: object, tool: AnyTool) -> bool:
-    is_declared = isinstance(getattr(type(value), "declaration", None), property)
-    return is_declared and cast("Declared", value).declaration is tool
-
-
-def _with_members(value: object) -> Iterator[object]:
-    """A value, and its items or its ``tools``. A dictionary is left out: it is the usual cache of users' tools."""
-    yield value
-    if type(value) is Toolset:
-        yield from value.values()
-        return
-    members: Any = inspect.getattr_static(value, "tools", value)
-    if type(members) in (list, tuple) and len(members) <= _LONGEST_LIST:
-        yield from members
+def _variable_in(namespace: Mapping[str, object], tool: AnyTool) -> str | None:
+    """The variable whose value is the tool, or a toolset with it. A list or a dict may be a cache of users' tools."""
+    for name, value in dict(namespace).items():
+        # A variable may be a proxy, which fails outside of a request. Even ``isinstance`` would read an attribute.
+        is_declared = isinstance(getattr(type(value), "declaration", None), property)
+        if is_declared and cast("Declared", value).declaration is tool:
+            return name
+        if type(value) is Toolset and any(member is tool for member in value.with_former_names):
+            return name
+    return None

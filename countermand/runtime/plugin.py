@@ -53,7 +53,7 @@ from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
-from countermand.tools.registry import is_module_level
+from countermand.tools.registry import module_of
 
 _PASSED_THROUGH = (
     "countermand",
@@ -236,8 +236,8 @@ class CountermandPlugin(SimplePlugin):
         modules: set[str] = set()
         for tool in self._tools.values():
             modules.update((tool.args.__module__, tool.result.__module__))
-            if is_module_level(tool):
-                modules.add(str(tool.site.variables.get("__name__")))
+            if variables := module_of(tool):
+                modules.add(str(variables.get("__name__")))
         return _pass_through([name_in_sandbox(module) for module in modules], runner)
 
     @override

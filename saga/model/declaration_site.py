@@ -1,37 +1,40 @@
-"""Where a tool was declared. That tells a module's tool, which every process has, from one made for a request."""
+"""Where a tool's functions are defined. That tells a module's tool, which every process has, from a request's."""
 
 import inspect
-from types import FrameType
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Self
 
 
+@dataclass
 class DeclarationSite:
-    """The top-level statement of a module that is running when this object is created, however many calls away.
+    """The functions from which a tool was declared.
 
     Attributes:
-        frame: The execution of that module; None in a thread that runs no module's top level.
+        functions: The tool's code, followed by its callbacks, such as its undo.
         is_registered: Whether any application has registered the tool.
     """
 
-    def __init__(self) -> None:
-        frame = inspect.currentframe()
-        # Only the code of a function has this flag.
-        while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-            frame = frame.f_back
-        self.frame: FrameType | None = frame
-        self.is_registered = False
-        self._instruction = frame.f_lasti if frame else None
+    functions: tuple[Callable[..., object], ...] = ()
+    is_registered: bool = False
 
-    @property
-    def variables(self) -> dict[str, object]:
-        """The module's global variables, once the statement has finished; otherwise none.
+    def namespaces(self) -> Iterator[Mapping[str, object]]:
+        """Yield the global variables of the module of each function."""
+        for function in self.functions:
+            # Streamlit and notebooks run code in namespaces that ``sys.modules`` does not have.
+            own: Mapping[str, object] = getattr(inspect.unwrap(function), "__globals__", {})
+            name = getattr(function, "__module__", "")
+            if own.get("__name__") == name:
+                yield own
+            elif name in sys.modules:
+                yield vars(sys.modules[name])
 
-        A statement such as ``uvicorn.run(api)`` serves requests while it runs, and may cache their tools in a variable.
-        """
-        if self.frame is None or self.frame.f_lasti == self._instruction:
-            return {}
-        return self.frame.f_globals
+    def has_code_of(self, other: "DeclarationSite") -> bool:
+        """Whether one ``def`` statement has made both tools, as in a factory or a loop."""
+        own, theirs = (getattr(site.functions[0], "__code__", None) for site in (self, other))
+        return own is theirs
 
     def __deepcopy__(self, _memo: object) -> Self:
-        # A frame can't be copied.
+        # A copy of a bound method would copy its object, such as a client.
         return self

@@ -70,6 +70,7 @@ def as_function(tool: BaseTool) -> Function:
         return result
 
     call.__name__ = tool.name
+    call.__module__ = code_of(tool).__module__
     call.__doc__ = tool.description
     vars(call).update(__signature__=parameters.signature, __wrapped__=code_of(tool))
     setattr(call, IS_TOOL, True)

@@ -21,6 +21,7 @@ from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
+from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.options import Cost, Guarantees, Trust
@@ -63,6 +64,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
             raise _asks_for_injected(unknown.role, unknown.parameter) from None
         raise
     callbacks = _callbacks_of(declared)
+    spec = replace(spec, site=DeclarationSite((bare.code, *callbacks)))
     _check_asks_no_injected(tool, bare.parameters, callbacks)
     if spec.outbox and not spec.needs_worker:
         _check_needs_no_graph(tool)

@@ -288,6 +288,7 @@ def sql_tool(
 
         # The decorators read the tool's name, description and models from the function that they are given.
         forward.__name__ = function.__name__
+        forward.__module__ = function.__module__
         forward.__doc__ = function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
 

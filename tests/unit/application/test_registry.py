@@ -3,11 +3,10 @@
 import sys
 import uuid
 from collections.abc import Callable
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NoReturn
 
 import pytest
-from langchain.agents.middleware import AgentMiddleware
 from langgraph.prebuilt import ToolNode
 from typing_extensions import override
 
@@ -47,7 +46,9 @@ def run_module(new_tool: NewTool) -> RunModule:
     """Runs source code as a module with an application of its own, and returns the module's variables."""
 
     def run(source: str, **given: object) -> dict[str, Any]:
-        variables = globals() | {"__file__": uuid.uuid4().hex, "new_tool": new_tool, "sagas": Countermand(name="app")}
+        variables = globals() | {"__file__": uuid.uuid4().hex, "sagas": Countermand(name="app")}
+        # The factory is a function of that module.
+        variables["new_tool"] = FunctionType(new_tool.__code__, variables, closure=new_tool.__closure__)
         variables.update(given)
         exec(source, variables)  # noqa: S102
         return variables
@@ -59,12 +60,6 @@ def agent_with(tool: SagaTool) -> Any:
     return chain(ToolNode([tool]))
 
 
-def middleware_with(tool: SagaTool) -> object:
-    middleware = AgentMiddleware[Any, Any]()
-    middleware.tools = [tool]
-    return middleware
-
-
 WRAP = "book = new_tool(); sagas.wrap(agent_with(book))"
 
 
@@ -74,9 +69,7 @@ WRAP = "book = new_tool(); sagas.wrap(agent_with(book))"
         WRAP,
         "book = new_tool(); sagas.wrap(chain(agent_with(book)))",
         "book = new_tool(); (lambda: sagas.wrap(agent_with(book)))()",
-        "tools = [print, new_tool()]; sagas.wrap(agent_with(tools[1]))",
         "tools = Toolset(new_tool()); sagas.wrap(agent_with(*tools.declared))",
-        "files = middleware_with(new_tool()); sagas.wrap(agent_with(*files.tools))",
     ],
 )
 def test_wrap_registers_a_module_level_tool(run_module: RunModule, source: str) -> None:
@@ -118,6 +111,14 @@ def test_a_script_that_imports_itself_has_its_tools_once(run_module: RunModule) 
     imported = run_module(WRAP, __file__="app.py", sagas=main["sagas"])["book"]
 
     assert main["sagas"].tools.find(imported.name) is imported.declaration
+
+
+def test_a_cell_of_a_notebook_that_runs_again_replaces_its_tool(run_module: RunModule) -> None:
+    cell = "@compensable(undo=lambda: None)\ndef rent_skis(): ...\nsagas.wrap(agent_with(rent_skis))"
+    notebook = run_module(cell)
+    exec(cell, notebook)  # noqa: S102
+
+    assert notebook["sagas"].tools.declared == [notebook["rent_skis"]]
 
 
 def test_no_lazy_module_or_proxy_is_woken(run_module: RunModule, monkeypatch: pytest.MonkeyPatch) -> None:
