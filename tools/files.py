@@ -68,8 +68,8 @@ def undoable(files: T) -> T:
     """Make each call that writes, edits, copies, moves or deletes a file a step, whose undo restores the exact bytes.
 
     A call that could not be undone exactly is refused. If a file has changed since the call, the undo changes nothing,
-    and the saga reports the step as a residual. Keep the result in a variable of a module, so that ``wrap`` registers
-    its tools for the undos of other processes.
+    and the saga reports the step as a residual. Pass the graph to ``sagas.add``, so that other processes can undo
+    its calls too.
 
     Args:
         files: A ``FilesystemMiddleware`` of ``deepagents`` over a ``FilesystemBackend``, or the list of tools of a

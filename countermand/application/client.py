@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 from langchain_core.runnables import RunnableConfig
+from langgraph.pregel import Pregel
 from temporalio.client import Client
 from temporalio.worker import Interceptor
 
@@ -132,14 +133,15 @@ class Countermand:
         # Not in the constructor: no module holds this object until that has returned.
         return task_queue_of(self._name or default_name(self, self.settings), self.settings)
 
-    def add(self, *tools: Declared | Toolset) -> None:
+    def add(self, *tools: Declared | Toolset | Graph) -> None:
         """Register tools, as the constructor does: any process can then undo their calls, and plans can call them.
 
         Call it when each process starts, as in the lifespan that loads the tools of an MCP server. Never add a tool
         that holds one user's account: it would undo the calls of all users.
 
         Args:
-            tools: Declared tools, or toolsets. After ``close``, they may replace those that were added before.
+            tools: Declared tools, toolsets, or graphs with such tools in their tool nodes. After ``close``, they may
+                replace those that were added before.
 
         Raises:
             ToolDeclarationError: One is not declared, needs a ``lifespan``, or has the name of another that was given.
@@ -148,7 +150,8 @@ class Countermand:
 
             sagas.add(book_flight)
         """
-        self.activities.registry.add(Toolset(*tools))
+        members = [Toolset(*tools_in(each).values()) if isinstance(each, Pregel) else each for each in tools]
+        self.activities.registry.add(Toolset(*members))
 
     def wrap(
         self,

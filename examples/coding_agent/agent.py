@@ -21,6 +21,8 @@ backend = FilesystemBackend(root_dir=WORKSPACE, virtual_mode=True)
 files = undoable(FilesystemMiddleware(backend=backend))
 
 sagas = Countermand(name="coding-agent")
+# So that undo.py, which builds no agent, has the undos of the file tools.
+sagas.add(*(tool for tool in files.tools if tool.name in {"write_file", "edit_file", "delete"}))
 
 
 def tests_pass(_state: object, _report: SagaReport) -> bool:

@@ -136,6 +136,15 @@ def test_no_lazy_module_or_proxy_is_woken(run_module: RunModule, monkeypatch: py
         assert Countermand().task_queue
 
 
+def test_add_registers_all_tools_of_a_graph(new_tool: NewTool) -> None:
+    sagas = Countermand(name="adding")
+    tool = new_tool()
+
+    sagas.add(chain(agent_with(tool)))
+
+    assert sagas.tools.declared == [tool]
+
+
 def test_an_added_tool_is_replaced_only_after_a_close(new_tool: NewTool) -> None:
     sagas = Countermand(name="adding")
     second = new_tool()
