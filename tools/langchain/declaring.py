@@ -27,7 +27,7 @@ from countermand.saga.model.ids import is_key
 from countermand.saga.model.options import Cost, Guarantees, Trust
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import JSON_OBJECT, StepContext
+from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools import name_index
@@ -70,7 +70,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         _check_needs_no_graph(tool)
 
     # An argument of the tool with this name hides the saga's principal from the callbacks.
-    needs_principal = "principal" not in _argument_names(tool) and _any_takes(callbacks, "principal")
+    needs_principal = "principal" not in _argument_names(tool) and any(map(_requires_principal, callbacks))
     return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
 
 
@@ -180,8 +180,10 @@ def _callbacks_of(declared: Declaration) -> list[Function]:
     return callbacks
 
 
-def _any_takes(callbacks: list[Function], parameter: str) -> bool:
-    return any(parameter in inspect.signature(callback).parameters for callback in callbacks)
+def _requires_principal(callback: Function) -> bool:
+    """Whether a callback takes ``principal``. With the default ``Principal()``, it also accepts an anonymous one."""
+    parameter = inspect.signature(callback).parameters.get("principal")
+    return parameter is not None and parameter.default != ANONYMOUS
 
 
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
