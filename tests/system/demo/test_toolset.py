@@ -8,7 +8,7 @@ from countermand.saga.model.types import Effect, ProbeAnswer, Probed
 from order_desk.inventory import quote_order
 from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
-from tests.support.providers.demo_packs import (
+from tests.support.providers.demo_tools import (
     COMPENSABLE,
     IRREVERSIBLE,
     Arguments,

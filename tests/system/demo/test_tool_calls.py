@@ -14,7 +14,7 @@ from order_desk.inventory import ReserveStock, quote_order, reserve_stock
 from order_desk.mail import SendConfirmation, send_confirmation
 from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
 from order_desk.testing import WorldUnderTest
-from tests.support.providers.demo_packs import (
+from tests.support.providers.demo_tools import (
     ORDER,
     authorization_args,
     balancers,
