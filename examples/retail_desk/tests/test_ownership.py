@@ -29,5 +29,5 @@ async def test_an_identified_customer_may_name_only_her_own_order(
 
 
 async def test_a_signed_in_customer_needs_no_identification() -> None:
-    assert await owns_order(HER_ORDER, Principal(user=ADA), [])
-    assert not await owns_order(HER_ORDER, Principal(), [])
+    assert await owns_order(HER_ORDER, [], Principal(user=ADA))
+    assert not await owns_order(HER_ORDER, [], Principal())

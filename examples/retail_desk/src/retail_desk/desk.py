@@ -10,7 +10,10 @@ from retail_desk.models import Line, Order, Payment, PaymentMethod, Variant
 SHOP = Database("RETAIL_DESK_DATABASE", default="sqlite:///retail_desk.db")
 
 
-async def owns_order(order_id: str, principal: Principal, user_ids: Sequence[str]) -> bool:
+GUEST = Principal()
+
+
+async def owns_order(order_id: str, user_ids: Sequence[str], principal: Principal = GUEST) -> bool:
     """Whether an order is the customer's: the one who is signed in, or else the one identified in the conversation."""
 
     def check(rows: Rows) -> bool:
