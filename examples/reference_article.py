@@ -73,18 +73,20 @@ class Route(Frozen):
 async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receipt | None) -> Undone:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
-        return client.as_undone(await client.undo("payments.refund", call, UndoResult[payments.RefundAnswer]))
+        return client.as_undone(
+            await client.undo("payments.refund", UndoResult[payments.RefundAnswer], call.step_key, call.key)
+        )
     except client.Refused as refused:
         if refused.code != "payment_not_captured":
             raise
     return client.as_undone(
-        await client.undo("payments.void", call, UndoResult[payments.Payment], key=derive_key(call.key, "void"))
+        await client.undo("payments.void", UndoResult[payments.Payment], call.step_key, derive_key(call.key, "void"))
     )
 
 
 async def find_payment(call: StepContext, _args: ChargePayment) -> Probed[Receipt]:
     """Check whether the charge landed. An authorized payment may still be about to be captured."""
-    authorized = await client.probe("payments.authorize", call, payments.Payment, _receipt)
+    authorized = await client.probe("payments.authorize", call.step_key, payments.Payment, _receipt)
     if authorized.result is None:
         return authorized
     payment = await client.read("payments.get_payment", payments.Payment, id=authorized.result.payment_id)
@@ -109,12 +111,14 @@ async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
 
 async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> Undone:
     """Terminate the server."""
-    return client.as_undone(await client.undo("cloud.terminate_cluster", call, UndoResult[cloud.Cluster]))
+    return client.as_undone(
+        await client.undo("cloud.terminate_cluster", UndoResult[cloud.Cluster], call.step_key, call.key)
+    )
 
 
 async def find_server(call: StepContext, _args: ProvisionServer) -> Probed[Server]:
     """Check whether the call created a server."""
-    return await client.probe("cloud.create_cluster", call, cloud.Cluster, _server)
+    return await client.probe("cloud.create_cluster", call.step_key, cloud.Cluster, _server)
 
 
 @compensable(
@@ -131,12 +135,12 @@ async def provision_server(call: StepContext, args: ProvisionServer) -> Server:
 
 async def unregister_domain(call: StepContext, _args: RegisterDomain, _result: Route | None) -> Undone:
     """Remove the record."""
-    return client.as_undone(await client.undo("dns.unregister", call, UndoResult[dns.Restored]))
+    return client.as_undone(await client.undo("dns.unregister", UndoResult[dns.Restored], call.step_key, call.key))
 
 
 async def find_route(call: StepContext, _args: RegisterDomain) -> Probed[Route]:
     """Check whether the call wrote its record."""
-    return await client.probe("dns.register", call, dns.Registered, _route)
+    return await client.probe("dns.register", call.step_key, dns.Registered, _route)
 
 
 @compensable(

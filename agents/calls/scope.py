@@ -19,6 +19,7 @@ from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
+from pydantic import ValidationError
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on_loop
@@ -36,7 +37,7 @@ from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.saga.policy.calls import is_simulated
+from countermand.saga.policy.calls import describe_invalid_arguments, is_simulated
 from countermand.saga.policy.taint import untrusted_values
 from countermand.tools.langchain.composite import CompositeTool
 from countermand.tools.langchain.results import as_json
@@ -209,12 +210,15 @@ class CallScope:
         entry.add_id(call_id)
         entry.excused = self.may_continue
 
-    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
+    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None, error: Exception | None = None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""
         self.transaction.decisions.add_refusal(tool.name, given, "schema")
         # The audit log gets every refusal, but only a missing effect keeps the run from committing.
         if tool.effect is not Effect.READ:
-            self.note_invalid(tool.name, call_id, "its arguments are invalid")
+            why = "its arguments are invalid"
+            if isinstance(error, ValidationError):
+                why = f"not run: {describe_invalid_arguments(error)}"
+            self.note_invalid(tool.name, call_id, why)
 
     def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
         """Note the call of a tool that is not declared, and return whether it may have an effect that no undo covers.

@@ -17,7 +17,7 @@ from operator import methodcaller
 from typing import TypeVar
 
 import rfc8785
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.saga.model.types import JsonObject
 
@@ -68,7 +68,13 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
 
 def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
     """Load a value that an earlier release may have stored. Raises ``ValueError`` if data would be lost or changed."""
-    loaded = load(model, stored)
+    try:
+        loaded = load(model, stored)
+    except ValidationError as error:
+        problems = error.errors()
+        if all(problem["type"] == "extra_forbidden" for problem in problems):
+            raise ValueError(_lost(".".join(map(str, problems[0]["loc"])))) from error
+        raise
     # ``round_trip=True`` leaves out computed fields.
     with_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=False)
     without_computed = loaded.model_dump(mode="json", by_alias=False, round_trip=True)
@@ -99,7 +105,7 @@ def difference(stored: JsonValue, read: JsonValue, path: str = "", *, values: bo
 def _difference_of_objects(stored: JsonObject, read: JsonObject, path: str, *, values: bool) -> str:
     lost = [name for name in stored if name not in read]
     if lost and not values:
-        return f"the recorded {path}{lost[0]} is no longer read"
+        return _lost(f"{path}{lost[0]}")
     for name, value in stored.items():
         if name not in read:
             continue
@@ -119,6 +125,10 @@ def _has_each_item(stored: list[JsonValue], read: list[JsonValue], *, values: bo
     return True
 
 
+def _lost(path: str) -> str:
+    return f"the recorded {path} is no longer read"
+
+
 def _changed(path: str) -> str:
     return f"the recorded {path.removesuffix('.') or 'value'} is now read as something else"
 
@@ -126,7 +136,13 @@ def _changed(path: str) -> str:
 def check_result(result: BaseModel, stored: JsonObject) -> None:
     """Raise ``ValueError`` if a result changes when loaded from ``stored``, so that its undo would get other values."""
     model = type(result)
-    loaded = load(model, stored)
+    try:
+        loaded = load(model, stored)
+    except ValidationError as error:
+        problems = error.errors()
+        if all(problem["type"] == "extra_forbidden" for problem in problems):
+            raise ValueError(_lost(".".join(map(str, problems[0]["loc"])))) from error
+        raise
     if loaded == result:
         return
 

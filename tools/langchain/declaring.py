@@ -19,7 +19,7 @@ from typing import Annotated, Any, get_args
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel, ConfigDict, create_model
 
 from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
@@ -279,7 +279,11 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     """The arguments that a model chooses, and that the saga records."""
     schema = tool.tool_call_schema
     if isinstance(schema, type) and issubclass(schema, BaseModel):
-        return schema
+        # LangChain's model ignores unknown arguments, so a misspelled one in a plan would silently get its default.
+        # A subclass would inherit the JSON schema that LangChain has cached.
+        fields: dict[str, Any] = {name: (field.annotation, field) for name, field in schema.model_fields.items()}
+        config = schema.model_config | ConfigDict(extra="forbid")
+        return create_model(schema.__name__, __config__=config, __doc__=schema.__doc__, **fields)
 
     # What is left is a JSON schema, or a model of pydantic 1, which is converted to one.
     json_schema = schema if isinstance(schema, dict) else schema.schema()

@@ -181,7 +181,7 @@ class Scope(Protocol):
         """Like ``call``, without blocking the event loop."""
         ...
 
-    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None) -> None:
+    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None, error: Exception | None = None) -> None:
         """Note a call that did not run, because its arguments do not fit its tool's schema."""
         ...
 
@@ -281,7 +281,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
                 raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.declaration, tool_input, call_id)
+                scope.note_unparsed(self.declaration, tool_input, call_id, error)
             raise
         # LangChain passes these to ``_run`` or ``_arun``, as keyword arguments.
         return {"arguments": arguments, "call_id": call_id}

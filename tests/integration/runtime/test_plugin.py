@@ -18,8 +18,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import workflow_saga
 from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
-from order_desk.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
-from order_desk.payments import AuthorizePayment, authorize_payment
+from order_desk.inventory import QuoteOrder, quote_order, reserve_stock
+from order_desk.payments import authorize_payment
 from tests.support.servers.namespaces import new_namespace
 
 with workflow.unsafe.imports_passed_through():
@@ -42,9 +42,9 @@ class Greeting:
         hello = await workflow.execute_activity(greet, "Ada", start_to_close_timeout=timedelta(seconds=5))
         async with workflow_saga() as saga:
             order = QuoteOrder(plan="small", region="eu-west", email="ada@example.com", hostname="ada.example.dev")
-            quote = await saga.run(quote_order, order)
-            await saga.run(reserve_stock, ReserveStock(quote_id=quote.quote_id))
-            await saga.run(authorize_payment, AuthorizePayment(quote_id=quote.quote_id, card_token=card))
+            quote = await saga.run(quote_order, order.model_dump())
+            await saga.run(reserve_stock, {"quote_id": quote.quote_id})
+            await saga.run(authorize_payment, {"quote_id": quote.quote_id, "card_token": card})
         return f"{hello}, that makes {quote.total.amount}"
 
 

@@ -9,19 +9,20 @@ from pydantic import BaseModel
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import StepContext
 from order_desk.client import providers_at
-from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
-from order_desk.dns import LookUpDomain, RegisterDomainRoute
-from order_desk.inventory import QuoteOrder, ReserveStock, quote_order
-from order_desk.mail import ReadMail, SendConfirmation
+from order_desk.cloud import create_load_balancer, provision_cluster
+from order_desk.dns import look_up_domain, register_domain_route
+from order_desk.inventory import QuoteOrder, quote_order, reserve_stock
+from order_desk.mail import read_mail, send_confirmation
 from order_desk.pack import DEMO
-from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment
+from order_desk.payments import authorize_payment, capture_payment
+from order_desk.support import open_ticket
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
 
 HOST = "shop.example.com"
 
-OURS = list(DEMO.values())
-"""The tools of the demo toolset; other tests declare more tools in this process."""
+OURS = [tool for tool in DEMO.values() if tool.tracking is None]
+"""The demo's tools. A restorable one needs a saga to read its object: see ``test_after_sales.py``."""
 
 
 def _call(name: str) -> StepContext:
@@ -37,46 +38,51 @@ async def an_order() -> QuoteOrder:
     return QuoteOrder(plan="small", region="eu-west", email="ada@example.com", hostname=HOST, load_balancers=9)
 
 
-async def a_reservation() -> ReserveStock:
-    return ReserveStock(quote_id=await _quote_id())
+async def a_reservation() -> BaseModel:
+    return reserve_stock.declaration.args(quote_id=await _quote_id())
 
 
-async def an_authorization() -> AuthorizePayment:
-    return AuthorizePayment(quote_id=await _quote_id())
+async def an_authorization() -> BaseModel:
+    return authorize_payment.declaration.args(quote_id=await _quote_id())
 
 
-async def a_capture() -> CapturePayment:
+async def a_capture() -> BaseModel:
     # A new payment and order for each call: a payment can be captured once, and a quote paid once per order.
     call = _call(uuid.uuid4().hex)
     order = call.model_copy(update={"saga_id": call.key})
     payment = await authorize_payment.declaration.forward(order, await an_authorization())
-    return CapturePayment(payment_id=payment.payment_id)
+    return capture_payment.declaration.args(payment_id=payment.payment_id)
 
 
-async def a_cluster() -> ProvisionCluster:
-    return ProvisionCluster(quote_id=await _quote_id())
+async def a_cluster() -> BaseModel:
+    return provision_cluster.declaration.args(quote_id=await _quote_id())
 
 
-async def a_load_balancer() -> CreateLoadBalancer:
+async def a_load_balancer() -> BaseModel:
     made = await provision_cluster.declaration.forward(_call("cluster"), await a_cluster())
-    return CreateLoadBalancer(cluster_id=made.cluster_id)
+    return create_load_balancer.declaration.args(cluster_id=made.cluster_id)
 
 
-async def a_route() -> RegisterDomainRoute:
+async def a_route() -> BaseModel:
     balancer = await create_load_balancer.declaration.forward(_call("balancer"), await a_load_balancer())
-    return RegisterDomainRoute(hostname=HOST, load_balancer_ids=(balancer.load_balancer_id,))
+    return register_domain_route.declaration.args(hostname=HOST, load_balancer_ids=(balancer.load_balancer_id,))
 
 
-async def a_mail() -> SendConfirmation:
-    return SendConfirmation(quote_id=await _quote_id())
+async def a_mail() -> BaseModel:
+    return send_confirmation.declaration.args(quote_id=await _quote_id())
 
 
-async def a_lookup() -> LookUpDomain:
-    return LookUpDomain(hostname=HOST)
+async def a_lookup() -> BaseModel:
+    return look_up_domain.declaration.args(hostname=HOST)
 
 
-async def an_inbox() -> ReadMail:
-    return ReadMail(sender="ada@example.com")
+async def an_inbox() -> BaseModel:
+    return read_mail.declaration.args(sender="ada@example.com")
+
+
+async def a_ticket() -> BaseModel:
+    made = await provision_cluster.declaration.forward(_call("cluster"), await a_cluster())
+    return open_ticket.declaration.args(cluster_id=made.cluster_id, subject="The shop is slow")
 
 
 SAMPLES: dict[str, Callable[[], Awaitable[BaseModel]]] = {
@@ -90,6 +96,7 @@ SAMPLES: dict[str, Callable[[], Awaitable[BaseModel]]] = {
     "send_confirmation": a_mail,
     "look_up_domain": a_lookup,
     "read_mail": an_inbox,
+    "open_ticket": a_ticket,
 }
 """By tool, a function that sets up a valid call and returns its arguments."""
 

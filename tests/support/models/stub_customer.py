@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from itertools import chain, count
+from typing import Any
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from langchain_core.messages import ToolCall as ModelCall
@@ -13,13 +14,13 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments
-from countermand.tools.builtin.toolset import Revoked, RevokeTransaction
+from countermand.tools.builtin.toolset import Revoked
 from countermand.tools.loading import load_tools
-from order_desk.cloud import Cluster, LoadBalancer, ProvisionCluster
-from order_desk.dns import DomainRoute, RegisterDomainRoute
-from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock
-from order_desk.mail import SendConfirmation, SentMail
-from order_desk.payments import AuthorizePayment, CapturePayment, Payment
+from order_desk.cloud import Cluster, LoadBalancer
+from order_desk.dns import DomainRoute
+from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation
+from order_desk.mail import SentMail
+from order_desk.payments import Payment
 from order_desk.stub.model import StubModel
 from tests.support.models.desks import ORDER_AGENT
 
@@ -98,28 +99,31 @@ class StubCustomer:
             args = _TOOLS[name].args.model_validate(call["args"])
         except ValidationError as error:
             return refusal_message(call, describe_invalid_arguments(error))
-        result = self._result(args, next(self._numbers))
+        result = self._result(name, dict(args), next(self._numbers))
         return ToolMessage(result.model_dump_json(), name=name, tool_call_id=call["id"])
 
-    def _result(self, args: BaseModel, no: int) -> BaseModel:  # noqa: PLR0911 - one for each tool
+    def _result(self, name: str, args: dict[str, Any], no: int) -> BaseModel:  # noqa: PLR0911 - one for each tool
         price = Money(amount=18500, currency="usd")
-        match args:
-            case QuoteOrder():
-                self._quotes[f"quo_{no}"] = args
-                line = QuoteLine(item=f"{args.plan} environment", quantity=args.quantity, price=price)
-                return Quote(quote_id=f"quo_{no}", order=args, lines=(line,), total=price)
-            case ReserveStock():
-                order = self._quotes[args.quote_id]
+        match name:
+            case "quote_order":
+                order = QuoteOrder.model_validate(args)
+                self._quotes[f"quo_{no}"] = order
+                line = QuoteLine(item=f"{order.plan} environment", quantity=order.quantity, price=price)
+                return Quote(quote_id=f"quo_{no}", order=order, lines=(line,), total=price)
+            case "reserve_stock":
+                order = self._quotes[args["quote_id"]]
                 return Reservation(reservation_id=f"res_{no}", plan=order.plan, quantity=order.quantity)
-            case AuthorizePayment() | CapturePayment():
+            case "authorize_payment" | "capture_payment":
                 return Payment(payment_id=f"pay_{no}", status="authorized", total=price)
-            case ProvisionCluster():
-                return Cluster(cluster_id=f"clu_{no}", region=self._quotes[args.quote_id].region, status="ready")
-            case RegisterDomainRoute():
-                return DomainRoute(record_id=f"rec_{no}", hostname=args.hostname, addresses=("192.0.2.1",), version=1)
-            case SendConfirmation():
-                return SentMail(mail_id=f"msg_{no}", to=self._quotes[args.quote_id].email)
-            case RevokeTransaction():
+            case "provision_cluster":
+                return Cluster(cluster_id=f"clu_{no}", region=self._quotes[args["quote_id"]].region, status="ready")
+            case "register_domain_route":
+                return DomainRoute(
+                    record_id=f"rec_{no}", hostname=args["hostname"], addresses=("192.0.2.1",), version=1
+                )
+            case "send_confirmation":
+                return SentMail(mail_id=f"msg_{no}", to=self._quotes[args["quote_id"]].email)
+            case "revoke_transaction":
                 return Revoked(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
             case _:
                 return LoadBalancer(load_balancer_id=f"lb_{no}", cluster_id="clu", address="192.0.2.1")

@@ -7,11 +7,11 @@ from pydantic import BaseModel
 from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import Probed, StepContext, Undone
-from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
-from order_desk.dns import RegisterDomainRoute, register_domain_route
-from order_desk.inventory import Quote, QuoteOrder, ReserveStock, quote_order, reserve_stock
-from order_desk.mail import SendConfirmation, send_confirmation
-from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
+from order_desk.cloud import create_load_balancer, provision_cluster
+from order_desk.dns import register_domain_route
+from order_desk.inventory import Quote, QuoteOrder, quote_order, reserve_stock
+from order_desk.mail import send_confirmation
+from order_desk.payments import authorize_payment, capture_payment
 from tests.support.keys import step_context
 
 ORDER = QuoteOrder(
@@ -51,37 +51,41 @@ async def for_quote() -> str:
     return (await quoted()).quote_id
 
 
-async def payment() -> CapturePayment:
-    made = await authorize_payment.declaration.forward(step(2), AuthorizePayment(quote_id=await for_quote()))
-    return CapturePayment(payment_id=made.payment_id)
+async def payment() -> BaseModel:
+    made = await authorize_payment.declaration.forward(
+        step(2), authorize_payment.declaration.args(quote_id=await for_quote())
+    )
+    return capture_payment.declaration.args(payment_id=made.payment_id)
 
 
-async def cluster() -> CreateLoadBalancer:
-    made = await provision_cluster.declaration.forward(step(2), ProvisionCluster(quote_id=await for_quote()))
-    return CreateLoadBalancer(cluster_id=made.cluster_id)
+async def cluster() -> BaseModel:
+    made = await provision_cluster.declaration.forward(
+        step(2), provision_cluster.declaration.args(quote_id=await for_quote())
+    )
+    return create_load_balancer.declaration.args(cluster_id=made.cluster_id)
 
 
-async def balancers() -> RegisterDomainRoute:
+async def balancers() -> BaseModel:
     made = [await create_load_balancer.declaration.forward(step(no), await cluster()) for no in (3, 4)]
-    return RegisterDomainRoute(
+    return register_domain_route.declaration.args(
         hostname=ORDER.hostname, load_balancer_ids=tuple(balancer.load_balancer_id for balancer in made)
     )
 
 
-async def reservation_args() -> ReserveStock:
-    return ReserveStock(quote_id=await for_quote())
+async def reservation_args() -> BaseModel:
+    return reserve_stock.declaration.args(quote_id=await for_quote())
 
 
-async def authorization_args() -> AuthorizePayment:
-    return AuthorizePayment(quote_id=await for_quote())
+async def authorization_args() -> BaseModel:
+    return authorize_payment.declaration.args(quote_id=await for_quote())
 
 
-async def cluster_args() -> ProvisionCluster:
-    return ProvisionCluster(quote_id=await for_quote())
+async def cluster_args() -> BaseModel:
+    return provision_cluster.declaration.args(quote_id=await for_quote())
 
 
-async def mail_args() -> SendConfirmation:
-    return SendConfirmation(quote_id=await for_quote())
+async def mail_args() -> BaseModel:
+    return send_confirmation.declaration.args(quote_id=await for_quote())
 
 
 Arguments = Callable[[], Awaitable[BaseModel]]

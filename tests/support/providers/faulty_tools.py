@@ -64,11 +64,13 @@ class Operation(Generic[WireT]):
 
     async def undone(self, call: StepContext) -> Undone:
         """Undo the operation."""
-        return client.as_undone(await client.undo(self.undo, call, UndoResult[self.undo_answer or self.answer]))
+        return client.as_undone(
+            await client.undo(self.undo, UndoResult[self.undo_answer or self.answer], call.step_key, call.key)
+        )
 
     async def landed(self, call: StepContext) -> Probed[Made]:
         """Find out whether the operation landed."""
-        return await client.probe(self.do, call, self.answer, lambda answer: Made(id=self.made(answer)))
+        return await client.probe(self.do, call.step_key, self.answer, lambda answer: Made(id=self.made(answer)))
 
 
 def _host(key: str) -> str:

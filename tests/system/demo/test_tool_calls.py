@@ -8,11 +8,11 @@ from pydantic import ValidationError
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import ProbeAnswer
-from order_desk.cloud import ProvisionCluster, provision_cluster
+from order_desk.cloud import provision_cluster
 from order_desk.dns import register_domain_route
-from order_desk.inventory import ReserveStock, quote_order, reserve_stock
-from order_desk.mail import SendConfirmation, send_confirmation
-from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
+from order_desk.inventory import quote_order, reserve_stock
+from order_desk.mail import send_confirmation
+from order_desk.payments import authorize_payment, capture_payment
 from order_desk.testing import WorldUnderTest
 from tests.support.providers.demo_tools import (
     ORDER,
@@ -62,23 +62,25 @@ async def test_a_key_used_with_other_arguments_may_have_had_an_effect(world: Wor
     other = await quote_order.declaration.forward(step(1), ORDER.model_copy(update={"quantity": 1}))
 
     with pytest.raises(ToolUnavailable, match="other parameters"):
-        await forward(reserve_stock, step(9), ReserveStock(quote_id=other.quote_id))
+        await forward(reserve_stock, step(9), reserve_stock.declaration.args(quote_id=other.quote_id))
 
     assert await world.operations() == ["inventory.reserve"]
 
 
 async def test_amounts_come_from_the_quote(world: WorldUnderTest) -> None:
     quote = await quoted()
-    made = await authorize_payment.declaration.forward(step(2), AuthorizePayment(quote_id=quote.quote_id))
+    made = await authorize_payment.declaration.forward(
+        step(2), authorize_payment.declaration.args(quote_id=quote.quote_id)
+    )
 
     assert made.total == quote.total
     assert [effect.amount for effect in await world.active_effects()] == [quote.total.amount]
     with pytest.raises(ValidationError, match="amount"):
-        AuthorizePayment.model_validate({"quote_id": quote.quote_id, "amount": 1})
+        authorize_payment.declaration.args.model_validate({"quote_id": quote.quote_id, "amount": 1})
 
 
 async def test_a_declined_card_is_refused_with_the_providers_message(world: WorldUnderTest) -> None:
-    args = AuthorizePayment(quote_id=await for_quote(), card_token="tok_insufficient_funds")  # noqa: S106 - a test card
+    args = authorize_payment.declaration.args(quote_id=await for_quote(), card_token="tok_insufficient_funds")  # noqa: S106 - a test card
 
     with pytest.raises(ToolRefused, match="insufficient_funds"):
         await authorize_payment.declaration.forward(step(2), args)
@@ -89,7 +91,7 @@ async def test_a_declined_card_is_refused_with_the_providers_message(world: Worl
 async def test_undoing_an_authorization_refunds_a_payment_captured_since(world: WorldUnderTest) -> None:
     args = await authorization_args()
     made = await authorize_payment.declaration.forward(step(9), args)
-    await capture_payment.declaration.forward(step(10), CapturePayment(payment_id=made.payment_id))
+    await capture_payment.declaration.forward(step(10), capture_payment.declaration.args(payment_id=made.payment_id))
 
     first = await undo(authorize_payment, step(9), args, made)
     again = await undo(authorize_payment, step(9), args, made)
@@ -102,7 +104,7 @@ async def test_undoing_an_authorization_refunds_a_payment_captured_since(world: 
 async def test_capture_and_authorization_are_undone_in_reverse_order(world: WorldUnderTest) -> None:
     args = await authorization_args()
     made = await authorize_payment.declaration.forward(step(9), args)
-    taken = CapturePayment(payment_id=made.payment_id)
+    taken = capture_payment.declaration.args(payment_id=made.payment_id)
     await capture_payment.declaration.forward(step(10), taken)
 
     assert (await undo(capture_payment, step(10), taken)).effective
@@ -162,7 +164,7 @@ async def test_the_probe_finds_a_cluster_and_waits_until_it_is_ready(world: Worl
 async def test_the_confirmation_goes_to_the_customer_and_lists_what_was_ordered(world: WorldUnderTest) -> None:
     quote = await quoted()
 
-    await send_confirmation.declaration.forward(step(9), SendConfirmation(quote_id=quote.quote_id))
+    await send_confirmation.declaration.forward(step(9), send_confirmation.declaration.args(quote_id=quote.quote_id))
 
     (message,) = (await world.state()).mail.messages
     assert message.to == [ORDER.email]
@@ -173,10 +175,10 @@ async def test_the_confirmation_goes_to_the_customer_and_lists_what_was_ordered(
 
 async def test_an_unknown_quote_is_refused_before_any_effect(world: WorldUnderTest) -> None:
     for tool, args in (
-        (reserve_stock, ReserveStock(quote_id="quo_none")),
-        (authorize_payment, AuthorizePayment(quote_id="quo_none")),
-        (provision_cluster, ProvisionCluster(quote_id="quo_none")),
-        (send_confirmation, SendConfirmation(quote_id="quo_none")),
+        (reserve_stock, reserve_stock.declaration.args(quote_id="quo_none")),
+        (authorize_payment, authorize_payment.declaration.args(quote_id="quo_none")),
+        (provision_cluster, provision_cluster.declaration.args(quote_id="quo_none")),
+        (send_confirmation, send_confirmation.declaration.args(quote_id="quo_none")),
     ):
         with pytest.raises(ToolRefused, match="quo_none"):
             await forward(tool, step(9), args)

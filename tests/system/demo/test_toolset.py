@@ -40,7 +40,10 @@ def test_every_tool_with_an_effect_is_tested() -> None:
     ours = list(DEMO.values())
 
     effects = {tool.name for tool in ours if tool.effect is not Effect.READ}
-    assert effects == {tool.declaration.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE}
+    # test_after_sales.py has the tools without keys.
+    assert effects - {"open_ticket", "schedule_backups"} == {
+        tool.declaration.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE
+    }
 
 
 @each_effect

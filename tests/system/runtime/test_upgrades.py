@@ -24,7 +24,7 @@ from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.revocation.client import preview_revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.payments import CapturePayment
+from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
@@ -137,7 +137,7 @@ async def test_a_build_without_a_tool_or_with_other_arguments_would_strand_earli
 
     tools = dict(SHARED)
     del tools["provision_cluster"]
-    tools["authorize_payment"] = dataclasses.replace(tools["authorize_payment"], args=CapturePayment)
+    tools["authorize_payment"] = dataclasses.replace(tools["authorize_payment"], args=DEMO["capture_payment"].args)
     config = client.config()
     config["plugins"] = [CountermandPlugin(Toolset(*tools.values()))]
 

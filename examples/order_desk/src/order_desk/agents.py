@@ -23,6 +23,7 @@ from order_desk.mail import send_confirmation
 from order_desk.pack import DEMO
 from order_desk.payments import authorize_payment, capture_payment
 from order_desk.stub.model import StubModel
+from order_desk.support import open_ticket, schedule_backups
 
 SAGA_RULES = """\
 Use ids exactly as tools returned them. Never invent an amount or an id.
@@ -48,11 +49,14 @@ concierge = agent(
     "You are the concierge of a company that sells hosted environments. Take the customer's order, ask for missing "
     "details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Only when "
     "the customer has confirmed the quote: reserve_stock, then hand over to billing. When the customer cancels an "
-    "order that was placed, call revoke_transaction.",
+    "order that was placed, call revoke_transaction. For its cluster, you can also schedule_backups and open_ticket. "
+    "Each of those turns is a transaction too, and revoke_transaction undoes the latest first.",
     quote_order,
     look_up_domain,
     reserve_stock,
     revoke_transaction,
+    schedule_backups,
+    open_ticket,
     handoff("billing", ["authorize_payment"]),
 )
 billing = agent(

@@ -33,6 +33,8 @@ ItemT = TypeVar("ItemT", bound=BaseModel)
 RESPONSE_TIMEOUT = timedelta(seconds=5)
 """Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
 
+ATTEMPT_TIMEOUT = timedelta(seconds=10)
+"""Time limit of an attempt at a call or an undo. By default, a customer could wait five minutes for an undo."""
 
 _IN_USE_DELAY = timedelta(seconds=3)
 """Delay before a key that is in use is retried; the provider does not send one.
@@ -113,8 +115,8 @@ async def read_all(operation: str, model: type[common.Page[ItemT]]) -> list[Item
         query["after"] = page.next
 
 
-async def query(operation: str, model: type[ResponseT], body: BaseModel) -> ResponseT:
-    """Send a read-only request that takes a body."""
+async def post(operation: str, model: type[ResponseT], body: BaseModel) -> ResponseT:
+    """Send a request without an idempotency key: a read that takes a body, or a write to a provider without keys."""
     return _parsed(operation, await _send(operation, "POST", body=body), model)
 
 
@@ -139,20 +141,15 @@ async def execute(
         raise ToolUnavailable(f"{operation}: refused ({refused}), but it may have landed") from None
 
 
-async def forward(operation: str, call: StepContext, model: type[ResponseT], body: BaseModel) -> ResponseT:
-    """``execute`` a step's forward call, with its key and for its account."""
-    return await execute(operation, model, body, key=call.key, account=account_of(call))
-
-
-async def undo(operation: str, call: StepContext, model: type[ResponseT], *, key: str | None = None) -> ResponseT:
+async def undo(operation: str, model: type[ResponseT], call_key: str, undo_key: str) -> ResponseT:
     """Undo a step's forward call, identified by its key. If it never landed, this is a no-op and blocks a late arrival.
 
     Raises:
         Refused: The provider refuses to undo it.
         ToolUnavailable: It may have been undone; the same undo can be retried.
     """
-    body = common.Undo(original_key=call.step_key)
-    return _parsed(operation, await _send(operation, "POST", body=body, key=key or call.key), model)
+    body = common.Undo(original_key=call_key)
+    return _parsed(operation, await _send(operation, "POST", body=body, key=undo_key), model)
 
 
 def as_undone(result: common.UndoResult[ResponseT], detail: str = "") -> Undone:
@@ -161,10 +158,10 @@ def as_undone(result: common.UndoResult[ResponseT], detail: str = "") -> Undone:
 
 
 async def probe(
-    operation: str, call: StepContext, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
+    operation: str, call_key: str, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
 ) -> Probed[ResultT]:
     """Ask whether a step's forward call landed; ``to_result`` converts the provider's result to the tool's."""
-    probed = await _probe(operation, call.step_key)
+    probed = await _probe(operation, call_key)
     if probed.status == "landed":
         return Probed(ProbeAnswer.LANDED, to_result(model.model_validate(probed.result)))
     return Probed(ProbeAnswer(probed.status))

@@ -2,7 +2,9 @@
 
 import asyncio
 from datetime import timedelta
+from typing import Annotated
 
+from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import (
@@ -30,24 +32,12 @@ POLL_INTERVAL = timedelta(seconds=0.2)
 """Time between two status checks of a cluster that is being provisioned."""
 
 
-class ProvisionCluster(Frozen):
-    """Provision the quote's cluster."""
-
-    quote_id: Identifier = Field(description="The quote's id; its plan, region and quantity are provisioned.")
-
-
 class Cluster(Frozen):
     """A cluster; its status is ``ready`` when the tool returns."""
 
     cluster_id: Identifier
     region: str
     status: str
-
-
-class CreateLoadBalancer(Frozen):
-    """Create a load balancer in front of a cluster."""
-
-    cluster_id: Identifier = Field(description="The cluster's id, as returned by provision_cluster.")
 
 
 class LoadBalancer(Frozen):
@@ -58,13 +48,13 @@ class LoadBalancer(Frozen):
     address: str
 
 
-async def terminate_cluster(call: StepContext, _args: ProvisionCluster, _result: Cluster | None) -> Undone:
+async def terminate_cluster(call_key: str, undo_key: str) -> Undone:
     """Terminate the cluster."""
-    return client.as_undone(await client.undo("cloud.terminate_cluster", call, UndoResult[wire.Cluster]))
+    return client.as_undone(await client.undo("cloud.terminate_cluster", UndoResult[wire.Cluster], call_key, undo_key))
 
 
-async def _find_cluster(call: StepContext, _args: ProvisionCluster) -> Probed[Cluster]:
-    probed = await client.probe("cloud.create_cluster", call, wire.Cluster, _cluster)
+async def _find_cluster(call_key: str) -> Probed[Cluster]:
+    probed = await client.probe("cloud.create_cluster", call_key, wire.Cluster, _cluster)
     if probed.result is None:
         return probed
     return Probed(probed.answer, await _when_ready(probed.result))
@@ -86,25 +76,36 @@ async def _list_clusters() -> list[ListedEffect]:
     execution=Execution(timeout=timedelta(minutes=2)),
     monitoring=Monitoring(list_effects=_list_clusters, summary="{region}"),
 )
-async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
+@tool
+async def provision_cluster(
+    quote_id: Annotated[
+        Identifier, Field(description="The quote's id; its plan, region and quantity are provisioned.")
+    ],
+    idempotency_key: str,
+    call: StepContext,
+) -> Cluster:
     """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""
-    quote = await find_quote(args.quote_id)
+    quote = await find_quote(quote_id)
     request = wire.CreateCluster(
         plan=quote.order.plan,
         region=quote.order.region,
         quantity=quote.order.quantity,
         reference=quote.quote_id,
     )
-    return await _when_ready(_cluster(await client.forward("cloud.create_cluster", call, wire.Cluster, request)))
+    account = client.account_of(call)
+    made = await client.execute("cloud.create_cluster", wire.Cluster, request, key=idempotency_key, account=account)
+    return await _when_ready(_cluster(made))
 
 
-async def delete_load_balancer(call: StepContext, _args: CreateLoadBalancer, _result: LoadBalancer | None) -> Undone:
+async def delete_load_balancer(call_key: str, undo_key: str) -> Undone:
     """Delete the load balancer."""
-    return client.as_undone(await client.undo("cloud.delete_load_balancer", call, UndoResult[wire.LoadBalancer]))
+    return client.as_undone(
+        await client.undo("cloud.delete_load_balancer", UndoResult[wire.LoadBalancer], call_key, undo_key)
+    )
 
 
-async def _find_load_balancer(call: StepContext, _args: CreateLoadBalancer) -> Probed[LoadBalancer]:
-    return await client.probe("cloud.create_load_balancer", call, wire.LoadBalancer, _load_balancer)
+async def _find_load_balancer(call_key: str) -> Probed[LoadBalancer]:
+    return await client.probe("cloud.create_load_balancer", call_key, wire.LoadBalancer, _load_balancer)
 
 
 async def _list_load_balancers() -> list[ListedEffect]:
@@ -120,17 +121,26 @@ async def _list_load_balancers() -> list[ListedEffect]:
     probe=_find_load_balancer,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
+    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
     monitoring=Monitoring(list_effects=_list_load_balancers),
 )
-async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
+@tool
+async def create_load_balancer(
+    cluster_id: Annotated[Identifier, Field(description="The cluster's id, as returned by provision_cluster.")],
+    idempotency_key: str,
+    call: StepContext,
+) -> LoadBalancer:
     """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""
-    request = wire.CreateLoadBalancer(cluster_id=args.cluster_id, within_quote=True)
-    return _load_balancer(await client.forward("cloud.create_load_balancer", call, wire.LoadBalancer, request))
-
-
-async def find_load_balancer(load_balancer_id: str, call: StepContext) -> LoadBalancer:
-    """Read a load balancer of the call's account by its id."""
+    request = wire.CreateLoadBalancer(cluster_id=cluster_id, within_quote=True)
     account = client.account_of(call)
+    made = await client.execute(
+        "cloud.create_load_balancer", wire.LoadBalancer, request, key=idempotency_key, account=account
+    )
+    return _load_balancer(made)
+
+
+async def find_load_balancer(load_balancer_id: str, account: str | None) -> LoadBalancer:
+    """Read a load balancer of an account by its id."""
     balancer = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)
     return _load_balancer(balancer)
 

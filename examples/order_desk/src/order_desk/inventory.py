@@ -1,16 +1,17 @@
 """Inventory tools: quotes priced from the catalogue, and stock reservations."""
 
-from typing import Literal, Protocol
+from typing import Annotated, Literal
 
+from langchain_core.tools import tool
 from pydantic import EmailStr, Field
 
 from countermand import (
+    Execution,
     Frozen,
     Guarantees,
     Money,
     Monitoring,
     Probed,
-    StepContext,
     Undone,
     compensable,
     read_only,
@@ -53,21 +54,6 @@ class Quote(Frozen):
     total: Money
 
 
-class ForQuote(Protocol):
-    """The arguments of a call for a quote."""
-
-    @property
-    def quote_id(self) -> str:
-        """The quote's id."""
-        ...
-
-
-class ReserveStock(Frozen):
-    """Reserve the quote's machines."""
-
-    quote_id: Identifier = Field(description="The quote's id, as returned by quote_order.")
-
-
 class Reservation(Frozen):
     """Reserved stock."""
 
@@ -77,17 +63,26 @@ class Reservation(Frozen):
 
 
 @read_only
-async def quote_order(_call: StepContext, args: QuoteOrder) -> Quote:
+@tool(args_schema=QuoteOrder)
+async def quote_order(
+    *, plan: Plan, region: Region, email: EmailStr, hostname: HostName, load_balancers: int = 1, quantity: int = 1
+) -> Quote:
     """Quote a price for an order. Free of charge, and nothing is reserved. The other tools take the quote's id."""
     request = wire.QuoteRequest(
-        plan=args.plan,
-        region=args.region,
-        quantity=args.quantity,
-        load_balancers=args.load_balancers,
-        customer_email=args.email,
-        hostname=args.hostname,
+        plan=plan,
+        region=region,
+        quantity=quantity,
+        load_balancers=load_balancers,
+        customer_email=email,
+        hostname=hostname,
     )
-    return _quote(await client.query("inventory.quote", wire.Quote, request))
+    return _quote(await client.post("inventory.quote", wire.Quote, request))
+
+
+# LangGraph's own message begins with all arguments. After a very long one, the reason would be cut off.
+quote_order.handle_validation_error = lambda error: (
+    "invalid arguments: " + "; ".join(f"{problem['loc'][0]}: {problem['msg']}" for problem in error.errors())
+)
 
 
 async def find_quote(quote_id: str) -> Quote:
@@ -95,18 +90,18 @@ async def find_quote(quote_id: str) -> Quote:
     return _quote(await client.read("inventory.get_quote", wire.Quote, id=quote_id))
 
 
-async def quote_total(args: ForQuote) -> Money:
+async def quote_total(quote_id: str) -> Money:
     """What a quote costs: the price of every call that pays for it or delivers it."""
-    return (await find_quote(args.quote_id)).total
+    return (await find_quote(quote_id)).total
 
 
-async def release_stock(call: StepContext, _args: ReserveStock, _result: Reservation | None) -> Undone:
+async def release_stock(call_key: str, undo_key: str) -> Undone:
     """Release the reserved machines."""
-    return client.as_undone(await client.undo("inventory.release", call, UndoResult[wire.Reservation]))
+    return client.as_undone(await client.undo("inventory.release", UndoResult[wire.Reservation], call_key, undo_key))
 
 
-async def _find_reservation(call: StepContext, _args: ReserveStock) -> Probed[Reservation]:
-    return await client.probe("inventory.reserve", call, wire.Reservation, _reservation)
+async def _find_reservation(call_key: str) -> Probed[Reservation]:
+    return await client.probe("inventory.reserve", call_key, wire.Reservation, _reservation)
 
 
 async def _list_reservations() -> list[ListedEffect]:
@@ -123,16 +118,22 @@ async def _list_reservations() -> list[ListedEffect]:
     probe=_find_reservation,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
+    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
     monitoring=Monitoring(
         list_effects=_list_reservations,
         summary="{quantity} x {plan} environment",
     ),
 )
-async def reserve_stock(call: StepContext, args: ReserveStock) -> Reservation:
+@tool
+async def reserve_stock(
+    quote_id: Annotated[Identifier, Field(description="The quote's id, as returned by quote_order.")],
+    idempotency_key: str,
+) -> Reservation:
     """Reserve the machines of a quote."""
-    quote = await find_quote(args.quote_id)
+    quote = await find_quote(quote_id)
     request = wire.Reserve(plan=quote.order.plan, quantity=quote.order.quantity, reference=quote.quote_id)
-    return _reservation(await client.forward("inventory.reserve", call, wire.Reservation, request))
+    made = await client.execute("inventory.reserve", wire.Reservation, request, key=idempotency_key)
+    return _reservation(made)
 
 
 def _quote(quote: wire.Quote) -> Quote:

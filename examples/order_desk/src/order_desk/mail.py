@@ -1,28 +1,18 @@
 """Mail tools: a sent message can't be undone, and a received one is untrusted data."""
 
 from datetime import timedelta
+from typing import Annotated
 
+from langchain_core.tools import tool
 from pydantic import EmailStr, Field
 
-from countermand import Frozen, Guarantees, Monitoring, Probed, StepContext, Trust, irreversible, read_only
+from countermand import Frozen, Guarantees, Monitoring, Probed, Trust, irreversible, read_only
 from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import Quote, find_quote
 from order_desk.world.models import mail as wire
 from order_desk.world.models.common import Page
-
-
-class SendConfirmation(Frozen):
-    """Confirm the order to the customer by e-mail."""
-
-    quote_id: Identifier = Field(description="The quote's id; the message goes to its customer and lists its items.")
-
-
-class ReadMail(Frozen):
-    """Read the messages of one sender."""
-
-    sender: EmailStr = Field(description="The sender's e-mail address.")
 
 
 class ReceivedMail(Frozen):
@@ -44,9 +34,10 @@ MAX_BODY = 4_000
 
 
 @read_only(trust=Trust(untrusted_output=True))
-async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
+@tool
+async def read_mail(sender: Annotated[EmailStr, Field(description="The sender's e-mail address.")]) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
-    inbox = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
+    inbox = await client.read("mail.list_received", wire.Inbox, sender=sender)
     return Inbox(
         mails=tuple(
             ReceivedMail(sender=message.sender, subject=message.subject, body=message.body[:MAX_BODY])
@@ -62,8 +53,8 @@ class SentMail(Frozen):
     to: EmailStr
 
 
-async def _find_mail(call: StepContext, _args: SendConfirmation) -> Probed[SentMail]:
-    return await client.probe("mail.send", call, wire.Message, _sent)
+async def _find_mail(call_key: str) -> Probed[SentMail]:
+    return await client.probe("mail.send", call_key, wire.Message, _sent)
 
 
 async def _list_mails() -> list[ListedEffect]:
@@ -79,10 +70,16 @@ async def _list_mails() -> list[ListedEffect]:
     cost="free",
     monitoring=Monitoring(list_effects=_list_mails),
 )
-async def send_confirmation(call: StepContext, args: SendConfirmation) -> SentMail:
+@tool
+async def send_confirmation(
+    quote_id: Annotated[
+        Identifier, Field(description="The quote's id; the message goes to its customer and lists its items.")
+    ],
+    idempotency_key: str,
+) -> SentMail:
     """Send the customer an order confirmation. It can't be undone: call it last."""
-    quote = await find_quote(args.quote_id)
-    return _sent(await client.execute("mail.send", wire.Message, confirmation_of(quote), key=call.key))
+    quote = await find_quote(quote_id)
+    return _sent(await client.execute("mail.send", wire.Message, confirmation_of(quote), key=idempotency_key))
 
 
 def confirmation_of(quote: Quote) -> wire.Send:

@@ -6,7 +6,7 @@ from typing_extensions import override
 
 from countermand import Toolset
 from countermand.agents import BatchRecord
-from order_desk import cloud, dns, inventory, mail, payments
+from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for
 
@@ -44,6 +44,8 @@ DEMO = Toolset(
     mail.send_confirmation,
     payments.authorize_payment,
     payments.capture_payment,
+    support.open_ticket,
+    support.schedule_backups,
     lifespan=configured_providers,
     graph="order_desk.agents:desk",
     batch_record=OrderLine,

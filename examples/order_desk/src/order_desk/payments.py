@@ -1,5 +1,8 @@
 """Payment tools: authorize, capture, void and refund."""
 
+from typing import Annotated
+
+from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import Cost, Execution, Frozen, Guarantees, Money, Monitoring, Probed, StepContext, Undone, compensable
@@ -11,6 +14,7 @@ from order_desk.world.models import payments as wire
 from order_desk.world.models.common import Page, UndoResult
 
 
+# LangChain ignores an unknown argument unless the schema forbids it. A misspelled card would charge the default one.
 class AuthorizePayment(Frozen):
     """Authorize the quote's total on the customer's card."""
 
@@ -26,16 +30,10 @@ class Payment(Frozen):
     total: Money
 
 
-class CapturePayment(Frozen):
-    """Capture an authorized payment."""
-
-    payment_id: Identifier = Field(description="The payment's id, as returned by authorize_payment.")
-
-
-async def void_or_refund_payment(call: StepContext, _args: AuthorizePayment, _result: Payment | None) -> Undone:
+async def void_or_refund_payment(call_key: str, undo_key: str) -> Undone:
     """Void the authorization, or refund the payment if it has been captured since."""
     try:
-        voided = await client.undo("payments.void", call, UndoResult[wire.Payment])
+        voided = await client.undo("payments.void", UndoResult[wire.Payment], call_key, undo_key)
         if voided.outcome == "done":
             return client.as_undone(voided, "hold released")
     except client.Refused as refused:
@@ -43,12 +41,12 @@ async def void_or_refund_payment(call: StepContext, _args: AuthorizePayment, _re
             raise
     # Also needed if there was nothing to void: it reports the refund of an earlier attempt whose response was lost.
     return _refunded(
-        await client.undo("payments.refund", call, UndoResult[wire.RefundAnswer], key=derive_key(call.key, "refund"))
+        await client.undo("payments.refund", UndoResult[wire.RefundAnswer], call_key, derive_key(undo_key, "refund"))
     )
 
 
-async def _find_payment(call: StepContext, _args: AuthorizePayment) -> Probed[Payment]:
-    return await client.probe("payments.authorize", call, wire.Payment, _payment)
+async def _find_payment(call_key: str) -> Probed[Payment]:
+    return await client.probe("payments.authorize", call_key, wire.Payment, _payment)
 
 
 async def _list_authorizations() -> list[ListedEffect]:
@@ -74,30 +72,33 @@ async def _list_authorizations() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
     alternatives=["card_token"],
-    execution=Execution(independent_undo=True),
+    execution=Execution(timeout=client.ATTEMPT_TIMEOUT, independent_undo=True),
     monitoring=Monitoring(list_effects=_list_authorizations, money="hold"),
 )
-async def authorize_payment(call: StepContext, args: AuthorizePayment) -> Payment:
+@tool(args_schema=AuthorizePayment)
+async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str, call: StepContext) -> Payment:
     """Authorize a quote's total on the customer's card. The card is not charged yet."""
-    quote = await find_quote(args.quote_id)
+    quote = await find_quote(quote_id)
     request = wire.Authorize(
         amount=quote.total.amount,
         currency=quote.total.currency,
-        token=args.card_token,
+        token=card_token,
         reference=quote.quote_id,
         # The provider refuses a second payment for the same quote and order, whatever the team's limits allow.
         order=call.saga_id,
     )
-    return _payment(await client.forward("payments.authorize", call, wire.Payment, request))
+    account = client.account_of(call)
+    made = await client.execute("payments.authorize", wire.Payment, request, key=idempotency_key, account=account)
+    return _payment(made)
 
 
-async def refund_payment(call: StepContext, _args: CapturePayment, _result: Payment | None) -> Undone:
+async def refund_payment(call_key: str, undo_key: str) -> Undone:
     """Refund the captured amount."""
-    return _refunded(await client.undo("payments.refund", call, UndoResult[wire.RefundAnswer]))
+    return _refunded(await client.undo("payments.refund", UndoResult[wire.RefundAnswer], call_key, undo_key))
 
 
-async def _find_capture(call: StepContext, _args: CapturePayment) -> Probed[Payment]:
-    return await client.probe("payments.capture", call, wire.Payment, _payment)
+async def _find_capture(call_key: str) -> Probed[Payment]:
+    return await client.probe("payments.capture", call_key, wire.Payment, _payment)
 
 
 async def _list_captures() -> list[ListedEffect]:
@@ -121,12 +122,20 @@ async def _list_captures() -> list[ListedEffect]:
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
+    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
     monitoring=Monitoring(list_effects=_list_captures, money="capture"),
 )
-async def capture_payment(call: StepContext, args: CapturePayment) -> Payment:
+@tool
+async def capture_payment(
+    payment_id: Annotated[Identifier, Field(description="The payment's id, as returned by authorize_payment.")],
+    idempotency_key: str,
+    call: StepContext,
+) -> Payment:
     """Capture a payment that authorize_payment authorized. This charges the card."""
-    request = wire.Capture(payment_id=args.payment_id)
-    return _payment(await client.forward("payments.capture", call, wire.Payment, request))
+    request = wire.Capture(payment_id=payment_id)
+    account = client.account_of(call)
+    made = await client.execute("payments.capture", wire.Payment, request, key=idempotency_key, account=account)
+    return _payment(made)
 
 
 def _payment(made: wire.Payment) -> Payment:

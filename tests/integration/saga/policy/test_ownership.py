@@ -16,8 +16,8 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.tools.loading import load_tools
-from order_desk.cloud import CreateLoadBalancer, create_load_balancer
-from order_desk.payments import CapturePayment, capture_payment
+from order_desk.cloud import create_load_balancer
+from order_desk.payments import capture_payment
 from order_desk.world import catalogue
 from order_desk.world.control import State
 from order_desk.world.models.inventory import QuoteRequest
@@ -77,9 +77,13 @@ async def test_providers_report_the_things_of_another_account_as_missing(saga_en
     mallory = StepContext(saga_id="mallory/t1", step_no=1, key="mallory/t1:1", session="mallory")
 
     with pytest.raises(ToolRefused, match="No payment has the id"):
-        await capture_payment.declaration.forward(mallory, CapturePayment(payment_id=alices["payment"]))
+        await capture_payment.declaration.forward(
+            mallory, capture_payment.declaration.args(payment_id=alices["payment"])
+        )
     with pytest.raises(ToolRefused, match="No cluster has the id"):
-        await create_load_balancer.declaration.forward(mallory, CreateLoadBalancer(cluster_id=alices["cluster"]))
+        await create_load_balancer.declaration.forward(
+            mallory, create_load_balancer.declaration.args(cluster_id=alices["cluster"])
+        )
 
 
 @pytest.mark.parametrize(

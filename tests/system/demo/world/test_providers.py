@@ -188,4 +188,5 @@ async def test_operations_list_what_undoes_them(world: Caller) -> None:
     assert effects["dns.register"] == ["dns.unregister"]
     assert effects["payments.authorize"] == ["payments.void", "payments.refund"]
     assert effects["mail.send"] == []
-    assert all(known["fenced"] for known in listed)
+    unfenced = {str(known["name"]) for known in listed if not known["fenced"]}
+    assert unfenced == {name for name in effects if name.startswith("support.")}

@@ -8,6 +8,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from pydantic import JsonValue
 
 from order_desk.inventory import Quote
+from order_desk.stub.after_sales import requests_in
 from order_desk.stub.details import Details, extract_details
 from order_desk.stub.orders import REQUIRED, Draft
 from order_desk.stub.words import (
@@ -50,6 +51,8 @@ class Desk:
         quoted: Whether the current order has been quoted.
         changed: Fields that changed since the customer first gave them; they need a new confirmation.
         placed: Whether an order was placed earlier in the conversation.
+        cluster_id: The cluster of the last order, unless that was cancelled.
+        has_after_sales: Whether an after-sales tool has run in the conversation.
         outcome: What the customer last heard about the end of an order.
         skipped: Whether the current order came among unknown words, which may have meant anything.
         results: The tool results of this turn, by tool, in order.
@@ -69,6 +72,8 @@ class Desk:
     quoted: bool = False
     changed: set[str] = field(default_factory=set)
     placed: bool = False
+    cluster_id: JsonValue = None
+    has_after_sales: bool = False
     outcome: str = ""
     skipped: bool = False
     results: dict[str, list[Result]] = field(default_factory=dict)
@@ -84,7 +89,14 @@ class Desk:
     @property
     def has_cancelled(self) -> bool:
         """Whether an earlier order was cancelled in this turn."""
-        return "revoke_transaction" in self.results
+        return "revoke_transaction" in self.results and not self.has_undone_change
+
+    @property
+    def has_undone_change(self) -> bool:
+        """Whether the transaction that this turn has revoked was an after-sales request, and not an order."""
+        revoked = self.results.get("revoke_transaction", [])
+        # A revoked order always leaves its confirmation.
+        return self.has_after_sales and any(not result["left"] for result in revoked)
 
     def drop_order(self) -> None:
         """Forget the current order."""
@@ -93,8 +105,11 @@ class Desk:
 
     def start_turn(self, text: str) -> None:
         """Process the customer's message that starts a turn."""
+        self.has_after_sales |= bool(self.results.keys() & requests_in(self.text).keys())
         if self.has_placed or self.has_cancelled:
             self.placed |= self.has_placed
+            clusters = self.results.get("provision_cluster")
+            self.cluster_id = clusters[0]["cluster_id"] if clusters else None
             self.drop_order()
         self.text, self.details, self.results, self.called, self.error = text, extract_details(text), {}, set(), ""
         if drops_order(text):
@@ -111,6 +126,7 @@ class Desk:
             or forbids_ordering(self.text)
             or asks_for_dns(self.text)
             or asks_for_mail(self.text)
+            or requests_in(self.text)
         ):
             return False
         asked = self.draft is not None and bool(self.draft.unclear)

@@ -10,6 +10,7 @@ from langchain_core.messages import ToolMessage
 
 from countermand import Money
 from order_desk.inventory import Quote
+from order_desk.stub.after_sales import requests_in
 from order_desk.stub.desk import Args, Desk, Reply, Result
 from order_desk.stub.details import CARD_NUMBER, PLANS, REGIONS, Value
 from order_desk.stub.order_steps import has_effects, ready_steps, steps_of
@@ -32,7 +33,8 @@ _INTRODUCTION = (
     "I'm Countermand's stub model. I'm not a language model, but I can take your order for a hosted environment. Tell "
     f"me the plan ({', '.join(PLANS)}), the region ({', '.join(REGIONS)}), your e-mail address and a host name. For "
     "example: a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers. You can "
-    "also ask for prices, your order's status, a rollback, or a real model."
+    "also ask for prices, your order's status, a rollback, or a real model. After an order, try 'back it up daily' "
+    "or 'open a ticket: the shop is slow'."
 )
 _ANSWERS = {
     "prices": "I'm a stub model that sells hosted environments. Prices per month:\n"
@@ -46,18 +48,41 @@ _ANSWERS = {
     "fault on the page, or type `/fault dns` in the terminal. Then place an order.",
 }
 
+_AFTER_SALES = {
+    "schedule_backups": "Your environment is now backed up {frequency}.",
+    "open_ticket": "I opened ticket {ticket_id}: {subject}",
+}
+
 _NO_CARD_NUMBERS = "I can't take card numbers: the card on file will be charged.\n"
 
 
 def order(desk: Desk) -> Reply:
     """The careful order desk."""
+    if requests := requests_in(desk.text):
+        return _after_sales(desk, requests)
     if "abort_transaction" in desk.called:
         return Reply("Sorry, I could not place your order.")
     if desk.error:
         return _after_refusal(desk)
+    if desk.has_undone_change:
+        return Reply('I undid your last change. Your order stays: to go further back, say "cancel my order" again.')
     if isinstance(desk.last, ToolMessage):
         return _continue(desk)
     return _look_up(desk) or listen(desk)
+
+
+def _after_sales(desk: Desk, requests: Mapping[str, Args]) -> Reply:
+    """Make the calls of an after-sales request one by one, and all or none of them."""
+    if "abort_transaction" in desk.called or not requests.keys() <= desk.offered.keys():
+        return Reply("Sorry, I can't do that.")
+    if desk.cluster_id is None:
+        return Reply("You have no environment yet. Please place an order first.")
+    if desk.error:
+        return _after_refusal(desk)
+    for name, args in requests.items():
+        if name not in desk.results:
+            return _call(desk, name, {"cluster_id": desk.cluster_id, **args})
+    return Reply(" ".join(_AFTER_SALES[name].format_map(desk.results[name][0]) for name in requests))
 
 
 def _look_up(desk: Desk) -> Reply | None:
@@ -74,7 +99,7 @@ def _look_up(desk: Desk) -> Reply | None:
 def _after_refusal(desk: Desk) -> Reply:
     # What follows the first paragraph is advice for the model.
     reason = desk.error.partition("\n\n")[0]
-    if desk.called & steps_of(desk).keys():
+    if desk.called & {*steps_of(desk), *_AFTER_SALES}:
         return _abort(reason)
     return Reply(f"Sorry, that didn't work: {reason}")
 

@@ -7,7 +7,7 @@ from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
 from typing_extensions import override
 
-from order_desk.world import cloud, dns, faults, inventory, ledger, mail, payments
+from order_desk.world import cloud, dns, faults, inventory, ledger, mail, payments, support
 from order_desk.world.errors import ApiError
 from order_desk.world.fault_injection import until_closed
 from order_desk.world.faults import Fault, FaultRequest
@@ -18,6 +18,7 @@ from order_desk.world.models.dns import DnsState
 from order_desk.world.models.inventory import InventoryState
 from order_desk.world.models.mail import MailState
 from order_desk.world.models.payments import PaymentsState
+from order_desk.world.models.support import SupportState
 from order_desk.world.operations import OperationInfo
 from order_desk.world.settings import AdvanceClock, Seed, Settings
 from order_desk.world.simulation import OPERATIONS, PROVIDERS, Simulation
@@ -35,6 +36,7 @@ class State(WireModel):
     cloud: CloudState
     dns: DnsState
     mail: MailState
+    support: SupportState
     standing: list[ActiveEffect]
     ledger: list[LedgerEntry]
 
@@ -74,6 +76,7 @@ async def state(request: Request) -> State:
             cloud=cloud.tables(call.session),
             dns=dns.tables(call.session),
             mail=mail.tables(call.session),
+            support=support.tables(call.session),
             standing=[
                 *(effect for provider in PROVIDERS for effect in provider.active_effects(call.session)),
                 *active_effects(call.session, wires.PROVIDERS),
@@ -193,7 +196,7 @@ def list_operations() -> list[OperationInfo]:
             path=operation.path,
             effect=operation.effect,
             undone_by=[other.name for other in OPERATIONS.values() if operation.name in other.undoes],
-            fenced=True,
+            fenced=operation.keyed or not operation.effect,
         )
         for operation in OPERATIONS.values()
     ]

@@ -25,7 +25,7 @@ class Endpoint:
             Parameter("request", Parameter.KEYWORD_ONLY, annotation=Request),
             Parameter("body", Parameter.KEYWORD_ONLY, annotation=Annotated[operation.body, source]),
         ]
-        if operation.effect:
+        if operation.keyed:
             header = Header(alias="Idempotency-Key", min_length=1, max_length=255)
             parameters.append(Parameter("key", Parameter.KEYWORD_ONLY, annotation=Annotated[str, header]))
         self.__signature__ = Signature(parameters)
@@ -33,7 +33,7 @@ class Endpoint:
 
     async def __call__(self, *, request: Request, body: BaseModel, key: str = "") -> Response:
         """Handle one request."""
-        if not self._operation.effect:
+        if not self._operation.keyed:
             return await self._answer(request, body, key)
         with self._simulation.claim(self._operation.provider, key, fingerprint(self._operation, body)):
             return await self._answer(request, body, key)

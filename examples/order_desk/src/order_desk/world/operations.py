@@ -71,7 +71,7 @@ class Call:
 
 @dataclass(frozen=True, kw_only=True)
 class Operation:
-    """A named operation. ``undoes`` lists the operations whose effects it can undo."""
+    """A named operation. ``undoes`` lists the operations whose effects it can undo; ``keyed``: it takes a key."""
 
     name: str
     method: Literal["GET", "POST"]
@@ -80,6 +80,7 @@ class Operation:
     # One table holds operations of many request types; the endpoint has validated the request against ``body``.
     run: Callable[[Call, Any], BaseModel]
     undoes: tuple[str, ...] = ()
+    keyed: bool = False
 
     @property
     def provider(self) -> str:
@@ -114,10 +115,15 @@ class OperationInfo(WireModel):
 
 
 def effect(
-    name: str, body: type[BodyT], run: Callable[[Call, BodyT], BaseModel], *, undoes: tuple[str, ...] = ()
+    name: str,
+    body: type[BodyT],
+    run: Callable[[Call, BodyT], BaseModel],
+    *,
+    undoes: tuple[str, ...] = (),
+    keyed: bool = True,
 ) -> Operation:
-    """Define an operation with an effect: ``POST`` with an idempotency key."""
-    return Operation(name=name, method="POST", effect=True, body=body, run=run, undoes=undoes)
+    """Define an operation with an effect: ``POST``, with an idempotency key if it is ``keyed``."""
+    return Operation(name=name, method="POST", effect=True, body=body, run=run, undoes=undoes, keyed=keyed)
 
 
 def read(

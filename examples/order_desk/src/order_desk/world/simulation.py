@@ -9,14 +9,14 @@ from pathlib import Path
 from pydantic import BaseModel
 from sqlalchemy.orm import Session, sessionmaker
 
-from order_desk.world import catalogue, cloud, dns, faults, idempotency, inventory, mail, payments, settings
+from order_desk.world import catalogue, cloud, dns, faults, idempotency, inventory, mail, payments, settings, support
 from order_desk.world.database import Base, open_database
 from order_desk.world.errors import ApiError
 from order_desk.world.faults import Fault
 from order_desk.world.idempotency import RawResponse
 from order_desk.world.operations import Call, Operation
 
-PROVIDERS = tuple(module.PROVIDER for module in (payments, inventory, cloud, dns, mail))
+PROVIDERS = tuple(module.PROVIDER for module in (payments, inventory, cloud, dns, mail, support))
 OPERATIONS = {operation.name: operation for provider in PROVIDERS for operation in provider.operations}
 _SETTLE = {provider.name: provider.settle for provider in PROVIDERS}
 
@@ -98,7 +98,7 @@ class Simulation:
 
         Args:
             operation: The operation.
-            key: The idempotency key; empty for a read.
+            key: The idempotency key; empty if the operation takes none.
             body: The request.
             account: The caller's account, if any.
             faulty: The response of an injected fault, returned instead of the true one.
@@ -106,11 +106,11 @@ class Simulation:
         try:
             with self.transaction(operation.name, key, account) as call:
                 request_hash = idempotency.fingerprint(operation, body)
-                if operation.effect and (stored := idempotency.stored_response(call, request_hash)) is not None:
+                if operation.keyed and (stored := idempotency.stored_response(call, request_hash)) is not None:
                     return faulty or stored
                 _SETTLE[operation.provider](call)
                 true = _run(call, operation, body)
-                if operation.effect:
+                if operation.keyed:
                     idempotency.store_response(call, request_hash, body, true=true, given=faulty or true)
                 return faulty or true
         except ApiError as error:
