@@ -1,24 +1,26 @@
-"""A small bank, with one tool for each rule of the policy."""
+"""A small bank, with one tool for each rule of the policy. They are LangChain tools, as in the README."""
 
 from collections import defaultdict
-from dataclasses import replace
+from typing import Any
+
+from langchain_core.tools import tool
 
 from countermand import (
+    Cost,
     Frozen,
+    Guarantees,
     Money,
     Principal,
-    Probed,
     StepContext,
     ToolRefused,
     Toolset,
     ToolUnavailable,
     Trust,
     Undone,
+    compensable,
+    irreversible,
+    read_only,
 )
-from countermand.saga.model.options import Execution, Guarantees
-from countermand.saga.model.types import Effect
-from countermand.tools import ProbeAnswer, Tool
-from countermand.tools.options import with_trust
 
 DECLINED, UNANSWERED = 402, 504
 """Amounts that the bank refuses, or books without answering."""
@@ -30,42 +32,37 @@ principals: dict[str, set[tuple[str, Principal]]] = defaultdict(set)
 """By account, for whom the calls, probes and undos were made."""
 
 
-class Posting(Frozen):
-    account: str
-    amount: int = 100
-    voucher: str | None = None
-
-
 class Posted(Frozen):
     code: str = "v1"
 
 
-async def _post(call: StepContext, args: Posting) -> Posted:
-    principals[args.account].add(("call", call.principal))
-    if args.amount == DECLINED:
+def _post(call: StepContext, account: str, amount: int = 100, voucher: str | None = None) -> Posted:  # noqa: ARG001 - for the policy
+    """Debit an account."""
+    principals[account].add(("call", call.principal))
+    if amount == DECLINED:
         raise ToolRefused("declined")
-    booked[args.account][call.key] = args.amount
-    if args.amount == UNANSWERED:
+    booked[account][call.key] = amount
+    if amount == UNANSWERED:
         raise ToolUnavailable("no answer")
     return Posted()
 
 
-async def _reverse(call: StepContext, args: Posting, _result: Posted | None) -> Undone:
-    principals[args.account].add(("undo", call.principal))
-    return Undone(effective=booked[args.account].pop(call.step_key, None) is not None)
+def _reverse(call: StepContext, call_key: str, account: str) -> Undone:
+    principals[account].add(("undo", call.principal))
+    return Undone(effective=booked[account].pop(call_key, None) is not None)
 
 
-async def _find(call: StepContext, args: Posting) -> Probed[Posted]:
-    principals[args.account].add(("probe", call.principal))
-    landed = call.step_key in booked[args.account]
-    return Probed(ProbeAnswer.LANDED, Posted()) if landed else Probed(ProbeAnswer.NOT_LANDED)
+def _find(call: StepContext, call_key: str, account: str) -> Posted | None:
+    principals[account].add(("probe", call.principal))
+    return Posted() if call_key in booked[account] else None
 
 
-async def _price(args: Posting) -> Money:
-    return Money(amount=args.amount, currency="eur")
+def _price(amount: int) -> Money:
+    return Money(amount=amount, currency="eur")
 
 
-async def _read(_call: StepContext, _args: Posting) -> Posted:
+def _read(account: str) -> Posted:  # noqa: ARG001 - every call names its account
+    """Read."""
     return Posted()
 
 
@@ -73,30 +70,27 @@ def _owns_voucher(voucher_id: str, principal: Principal) -> bool:
     return voucher_id == principal.user
 
 
-debit = Tool(
-    name="debit",
-    description="Debit an account.",
-    effect=Effect.COMPENSABLE,
-    args=Posting,
-    result=Posted,
-    forward=_post,
-    undo=_reverse,
-    undo_name="reverse_debit",
-    probe=_find,
-    price=_price,
-    undoes_by_key=True,
-    execution=Execution(parallel=True),
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    trust=Trust(argument_ids={"voucher": "voucher"}),
+_EFFECT: dict[str, Any] = {
+    "probe": _find,
+    "cost": Cost(_price),
+    "guarantees": Guarantees(idempotent=True, rejects_late_calls=True),
+    "trust": Trust(argument_ids={"voucher": "voucher"}),
+}
+_DEBITS: dict[str, dict[str, Any]] = {
+    "redeem": {"trust": Trust(sensitive=("voucher",))},
+    "cash_in": {"trust": Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})},
+    "debit": {},
+    "buy": {"cost": Cost(_price, purchase="account")},
+    "deliver": {"cost": Cost(_price, purchase="account", paid_by="buy")},
+}
+
+BANK = Toolset(
+    *(compensable(undo=_reverse, **_EFFECT | options)(tool(name)(_post)) for name, options in _DEBITS.items()),
+    irreversible(approval="always", **_EFFECT)(tool("wire")(_post)),
+    read_only(trust=Trust(result_ids={"code": "voucher"}))(tool("get_voucher")(_read)),
+    read_only(trust=Trust(untrusted_output=True))(tool("read_letter")(_read)),
 )
-wire = replace(debit, name="wire", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="always")
-buy = replace(debit, name="buy", purchase="account")
-deliver = replace(buy, name="deliver", paid_by="buy")
-_READER = Tool(name="", description="Read.", effect=Effect.READ, args=Posting, result=Posted, forward=_read)
-get_voucher = replace(_READER, name="get_voucher", trust=Trust(result_ids={"code": "voucher"}))
-read_letter = replace(_READER, name="read_letter", trust=Trust(untrusted_output=True))
-redeem = with_trust(replace(debit, name="redeem"), Trust(sensitive=("voucher",)))
-cash_in = with_trust(
-    replace(debit, name="cash_in"), Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})
-)
-BANK = Toolset(redeem, cash_in, debit, wire, buy, deliver, get_voucher, read_letter)
+debit = BANK["debit"]
+wire = BANK["wire"]
+get_voucher = BANK["get_voucher"]
+read_letter = BANK["read_letter"]

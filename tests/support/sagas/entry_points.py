@@ -32,7 +32,6 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.transaction import Saga
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
-from countermand.tools.langchain.declaring import declare_typed
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import says
 from tests.support.providers.bank import BANK
@@ -129,8 +128,7 @@ class EntryPoints:
         await driven.end(EndRequest(commit=True))
 
     def _serve(self, job: Job) -> ServedGraph:
-        declared = [declare_typed(tool) for tool in BANK.values()]
-        tools = [*declared, plan_script_tool(*declared)]
+        tools = [*BANK.declared, plan_script_tool(*BANK.declared)]
         agent = create_agent(says(), tools, middleware=[TurnMiddleware()], context_schema=TurnContext, name="teller")
         graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, rollback="on_error")
         return SagaEnv(self.client, self.queue).serve(graph)

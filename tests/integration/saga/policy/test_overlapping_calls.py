@@ -12,7 +12,7 @@ from countermand import Limit, Limits, Money, Policy
 from countermand.saga import workflow_saga
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.servers import until
-from tests.support.providers.bank import BANK, DECLINED, Posting, booked
+from tests.support.providers.bank import BANK, DECLINED, booked
 from tests.support.sagas.entry_points import EntryPoints
 from tests.support.sagas.histories import check_workflows
 
@@ -32,7 +32,7 @@ class Concurrent:
     async def run(self, calls: Calls) -> None:
         async with workflow_saga(policy=POLICY) as saga:
             self._calls = [
-                asyncio.create_task(saga.run(BANK[name], Posting(account=saga.id, amount=amount)))
+                asyncio.create_task(saga.run(BANK[name], {"account": saga.id, "amount": amount}))
                 for name, amount in calls
             ]
             await asyncio.gather(*self._calls, return_exceptions=True)
