@@ -1,0 +1,403 @@
+# The parameters of a declaration's functions are filled by name, and have no types.
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
+# ruff: noqa: ARG005 - so those names must stay; and the value of an option follows its name
+"""For each option, some calls, and what the provider sees only if the option is set."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import pairwise
+
+from countermand import Limit, Limits, Policy, Principal, Settings, Toolset
+from countermand.saga.model.options import ListedEffect
+from countermand.saga.model.usage import Budget, ModelBudgets
+from countermand.saga.records.lines import SagaLine
+from countermand.saga.records.store import records_of
+from countermand.saga.recovery.reconcile import reconcile
+from countermand.testing.servers import until
+from tests.integration.options import provider
+from tests.integration.options.entry_points import Trial
+from tests.integration.options.matrix import Case, Cell, application
+from tests.integration.options.provider import CODE, PRICE
+from tests.integration.options.tools import declare, in_thread
+
+SECOND = timedelta(seconds=1)
+MOMENT = timedelta(milliseconds=200)
+
+KEYED = {"guarantees.idempotent": True}
+FENCED = KEYED | {"guarantees.rejects_late_calls": True}
+ONE_ATTEMPT = {"execution.max_attempts": 1}
+ONE_UNDO = {"execution.undo_attempts": 1}
+PRICED = {"cost.price": lambda: PRICE}
+
+NOBODY_APPROVES = Policy(approval_within=MOMENT)
+ONE_PURCHASE = Policy(limits=Limits(saga=Limit(money=PRICE)))
+
+NO_MESSAGE = dict.fromkeys(("block", "plan", "own_workflow"), "code orders its own calls: there is no model's message")
+NO_GRAPH = dict.fromkeys(("block", "plan", "own_workflow"), "there is no graph to interrupt")
+
+IN_GRAPH = ("as_node", "in_node", "in_served")
+SERVED = ("served", "in_served")
+ON_WORKER = [f"lifespan in {entry_point}" for entry_point in ("sync_wrap", "async_wrap", "block", "served")]
+INNER_BLOCK = ("block_in_block", "block_in_node")
+
+not_for_reads = partial(Case, raises=("read_only",))
+of_effect = partial(Case, kinds=("compensable",))
+of_read = partial(Case, kinds=("read_only",))
+of_restorable = partial(Case, kinds=("restorable",), given_effect=ONE_UNDO)
+of_irreversible = partial(Case, kinds=("irreversible",))
+
+# Observations.
+
+
+def calls(*expected: str) -> Callable[[Trial], bool]:
+    return lambda trial: trial.account.calls == [*expected]
+
+
+def leaves(*expected: str) -> Callable[[Trial], bool]:
+    return lambda trial: bool(trial.account.calls) and trial.account.effects == {*expected}
+
+
+def restores(*, note: str = "old") -> Callable[[Trial], bool]:
+    return lambda trial: (
+        bool(trial.account.versions) and trial.account.row == {"what": "old", "note": note, "etag": "1"}
+    )
+
+
+def takes_turns(trial: Trial) -> bool:
+    return trial.account.calls == ["slow", "b"] and not trial.account.overlapped
+
+
+def is_given_up(trial: Trial) -> bool:
+    """A worker repeats the slow call. A graph can't while it still runs that call, which is then undone."""
+    return len(trial.account.calls) > 1 or bool(trial.account.undos)
+
+
+def is_not_watched(trial: Trial) -> bool:
+    return trial.account.undos == ["down"] and trial.report is not None and not trial.report.residuals
+
+
+def is_watched_briefly(trial: Trial) -> bool:
+    if trial.report is None or not trial.account.undos:
+        return False
+    soon = datetime.now(UTC) + timedelta(minutes=1)
+    return all((residual.watched_until or soon) <= soon for residual in trial.report.residuals)
+
+
+def is_paced(trial: Trial) -> bool:
+    gaps = [later - earlier for earlier, later in pairwise(trial.account.times)]
+    return len(gaps) == 2 and min(gaps) > 0.6
+
+
+def commits(trial: Trial) -> bool:
+    return trial.report is not None and trial.report.state == "committed"
+
+
+async def is_undone_later(trial: Trial) -> bool:
+    return await in_thread(lambda: trial.account.wait_for(trial.account.undos, 1))
+
+
+async def no_effects() -> list[ListedEffect]:
+    return []
+
+
+async def is_found_missing(trial: Trial) -> bool:
+    if trial.report is None:
+        return False
+    client = await trial.app.sagas.client()
+    await client.get_workflow_handle(trial.report.id).result()
+    return any(finding.saga_id == trial.report.id for finding in (await reconcile(client)).findings)
+
+
+def is_listed(matches: Callable[[SagaLine], bool]) -> Callable[[Trial], Awaitable[bool]]:
+    async def shows(trial: Trial) -> bool:
+        if trial.report is None:
+            return False
+        client = await trial.app.sagas.client()
+        lines = partial(records_of(client).lines_of, client, Principal(), [trial.report.id])
+        await until(lines)
+        return matches((await lines())[0])
+
+    return shows
+
+
+# Scripts of several runs.
+
+
+async def two_at_once(trial: Trial) -> None:
+    first = asyncio.create_task(trial.run("tool:slow"))
+    await in_thread(lambda: trial.account.wait_for(trial.account.calls, 1, seconds=60))
+    await trial.run("tool:b")
+    await first
+
+
+async def twice(trial: Trial) -> None:
+    await trial.run("tool:a")
+    await trial.run("tool:a")
+
+
+def confirmed(script: str) -> Callable[[Trial], Awaitable[None]]:
+    async def run(trial: Trial) -> None:
+        await trial.run(script)
+        if not trial.error and not trial.account.calls:
+            await trial.say("yes")
+
+    return run
+
+
+async def edited(trial: Trial) -> None:
+    await trial.run("catalog:first")
+    before = await trial.app.agent.aget_state(trial.config)
+    await trial.run("tool:a")
+    trial.checkpoint = before.config["configurable"]
+    await trial.run("tool:b")
+
+
+async def call_under_former_names(settings: Settings, cells: Sequence[Cell]) -> None:
+    names = {f"old_{cell.tool}" for cell in cells}
+    tools = [declare(name, "function", "compensable", {"once_per": "account"}) for name in names]
+    async with application(cells[0].case, Toolset(*tools), settings) as earlier_release:
+        for cell in cells:
+            await Trial(earlier_release, cell.enter, f"old_{cell.tool}", {}, cell.account).run("tool:a")
+
+
+_EXECUTION = [
+    Case("execution.timeout", SECOND, "tool:slow", is_given_up, given_effect=FENCED),
+    Case("execution.max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
+    Case("execution.max_bytes", 300, f"hold:a, tool:{'x' * 300}", calls("a")),
+    Case("execution.provider", "<tool>", "tool:a, tool:b, tool:c", is_paced),
+    Case("execution.parallel", False, "tool:slow hold:b", takes_turns, no_subject=NO_MESSAGE),
+    Case("execution.after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
+    of_effect(
+        "execution.on_failure",
+        "continue",
+        "tool:down, hold:b",
+        calls("down", "b"),
+        given=FENCED | ONE_ATTEMPT,
+    ),
+    of_read("execution.on_failure", "rollback", "hold:a, tool:down, hold:b", calls("a", "down"), given=ONE_ATTEMPT),
+    not_for_reads("execution.lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{account}"}),
+    not_for_reads(
+        "execution.undo_timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1
+    ),
+    not_for_reads("execution.undo_attempts", 1, "tool:stuck, hold:refused", leaves("stuck")),
+    not_for_reads(
+        "execution.independent_undo", True, "hold:a, tool:stuck, hold:refused", leaves("stuck"), given_effect=ONE_UNDO
+    ),
+]
+
+_GUARANTEES = [
+    not_for_reads("guarantees.idempotent", True, "tool:down", calls("down", "down", "down")),
+    not_for_reads("guarantees.single_write", True, "tool:busy", calls("busy", "busy")),
+    not_for_reads(
+        "guarantees.late_calls_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT
+    ),
+    not_for_reads(
+        "guarantees.rejects_late_calls",
+        True,
+        "tool:down",
+        is_not_watched,
+        given=KEYED | ONE_ATTEMPT,
+    ),
+]
+
+_TRUST = [
+    Case("trust.argument_ids", {"what": "voucher"}, "hold:a, tool:b", calls("a")),
+    Case("trust.result_ids", {"code": "voucher"}, f"tool:a, spend:{CODE}", calls("a", CODE)),
+    Case(
+        "trust.owns",
+        {"voucher": lambda voucher_id: voucher_id == "a"},
+        "tool:a, tool:b",
+        calls("a"),
+        given={"trust.argument_ids": {"what": "voucher"}},
+    ),
+    Case("trust.untrusted_output", True, "tool:a, hold:b", calls("a"), policy=NOBODY_APPROVES),
+    Case(
+        "trust.trusted_fields",
+        ("code",),
+        f"tool:a, remit:{CODE}",
+        calls("a", CODE),
+        given={"trust.untrusted_output": True},
+        policy=NOBODY_APPROVES,
+    ),
+    of_effect(
+        "trust.sensitive", ("what",), f"catalog:a, inbox:b, tool:{CODE}", leaves("a", "b", CODE), policy=NOBODY_APPROVES
+    ),
+    of_read("trust.sensitive", ("what",), f"inbox:a, tool:{CODE}", calls("a"), policy=NOBODY_APPROVES),
+]
+
+# These show in operators' reports, and not at the provider.
+_MONITORING = [
+    not_for_reads("monitoring.list_effects", no_effects, "tool:a", is_found_missing),
+    not_for_reads("monitoring.summary", "one {what}", "tool:a", is_listed(lambda line: line.summary == "one a")),
+    Case(
+        "monitoring.money",
+        "capture",
+        "tool:a",
+        is_listed(lambda line: line.money == (str(PRICE),)),
+        raises=("read_only", "json_schema"),
+    ),
+]
+
+_COST = [
+    not_for_reads("cost", "free", "tool:a", leaves("a"), policy=ONE_PURCHASE),
+    not_for_reads("cost.price", lambda: PRICE, "tool:a, tool:b", calls("a"), policy=ONE_PURCHASE),
+    not_for_reads("cost.purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given=PRICED, policy=ONE_PURCHASE),
+    not_for_reads("cost.paid_by", "prepay", "hold:a, tool:b", calls("a"), given=PRICED | {"cost.purchase": "account"}),
+]
+
+_KEYWORDS = [
+    Case("approval", "always", "hold:a, tool:b", calls("a"), policy=NOBODY_APPROVES),
+    not_for_reads("locks", "{account}", two_at_once, takes_turns),
+    not_for_reads("once_per", "account", twice, calls("a")),
+    not_for_reads("refusals", [LookupError], "tool:sold_out", calls("sold_out"), given_effect=FENCED),
+    not_for_reads(
+        "interrupts_first",
+        True,
+        confirmed("tool:asking"),
+        leaves("asking"),
+        has_threads=True,
+        no_subject=NO_GRAPH,
+        raises=("read_only", *ON_WORKER),
+    ),
+    not_for_reads(
+        "alternatives",
+        ["what"],
+        "tool:refused, tool:b",
+        leaves("b"),
+        no_subject={"plan": "it ends at a refusal", "own_workflow": "its code decides what follows a refusal"},
+    ),
+    Case(
+        "outbox",
+        True,
+        "tool:a, hold:b",
+        calls("b", "a"),
+        kinds=("irreversible", "compensable", "read_only"),
+        raises=("compensable", "read_only"),
+    ),
+    of_effect(
+        "formerly",
+        "old_<tool>",
+        "tool:a, hold:b",
+        calls("a", "b"),
+        given={"once_per": "account"},
+        before=call_under_former_names,
+    ),
+]
+
+# The control of a required parameter is given a function that does nothing.
+_DECORATORS = [
+    of_effect(
+        "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda: None}
+    ),
+    of_effect("compensable.probe", provider.probe, "tool:lost, hold:refused", leaves()),
+    of_effect("compensable.read", provider.read_created, "tool:a, hold:annotate, hold:refused", leaves("a")),
+    of_effect(
+        "compensable.fields",
+        ["what"],
+        "tool:a, hold:annotate, hold:refused",
+        leaves(),
+        given={"compensable.read": provider.read_created},
+    ),
+    of_effect(
+        "compensable.record",
+        lambda _result: CODE,
+        "tool:bulky",
+        leaves("bulky"),
+        given={"execution.max_bytes": 1000},
+        raises=("typed",),
+    ),
+    of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),
+    of_irreversible(
+        "irreversible.record",
+        lambda _result: CODE,
+        "tool:bulky",
+        commits,
+        given={"execution.max_bytes": 1000},
+        raises=("typed",),
+    ),
+    of_restorable(
+        "restorable.read",
+        provider.read,
+        "tool:a, hold:refused",
+        restores(),
+        given={"restorable.read": lambda account: None},
+    ),
+    of_restorable(
+        "restorable.write",
+        provider.write,
+        "tool:a, hold:refused",
+        restores(),
+        given={"restorable.write": lambda value: None},
+    ),
+    of_restorable(
+        "restorable.delete",
+        provider.delete,
+        "hold:delete, tool:a, hold:refused",
+        lambda trial: "a" in trial.account.calls and trial.account.row is None,
+    ),
+    of_restorable("restorable.deletes", True, "tool:delete, hold:refused", restores()),
+    of_restorable("restorable.fields", ["what"], "tool:both, hold:refused", restores(note="new")),
+    of_restorable("restorable.sets", lambda what: {"what": what}, "tool:both, hold:refused", restores(note="new")),
+    of_restorable("restorable.version", "etag", "tool:a, hold:refused", lambda trial: trial.account.versions == ["1"]),
+]
+
+
+def _shared(owner: str) -> list[Case]:
+    """The cases of the options that ``wrap`` and ``transaction`` have in common."""
+    return [
+        of_effect(f"{owner}.rollback", "on_error", "tool:a, tool:refused", leaves("a")),
+        # A turn has begun its saga, with the conversation's user and the outermost graph's policy.
+        Case(f"{owner}.policy", Policy(tools=("hold",)), "hold:a, tool:b", calls("a"), raises=("in_served",)),
+        of_effect(
+            f"{owner}.principal",
+            Principal(user="ada"),
+            "tool:a, hold:refused",
+            lambda trial: trial.account.undone_for == {"ada"},
+            raises=SERVED,
+        ),
+    ]
+
+
+_WRAP = [
+    *_shared("wrap"),
+    of_effect("wrap.undeclared", "refuse", "tool:a, undeclared:b", calls("a")),
+    of_effect("wrap.reads", ["undecl*"], "tool:a, undeclared:b", leaves("a", "b"), given={"wrap.undeclared": "refuse"}),
+    of_effect(
+        "wrap.budgets", ModelBudgets(session=Budget(tokens=1)), "tool:a, tool:b", calls("a"), policy=NOBODY_APPROVES
+    ),
+    of_effect("wrap.progress", True, "tool:a", lambda trial: bool(trial.events), raises=SERVED),
+    of_effect(
+        "wrap.approvals",
+        "text",
+        confirmed("tool:a"),
+        leaves("a"),
+        given={"approval": "always"},
+        has_threads=True,
+        raises=SERVED,
+    ),
+    of_effect("wrap.check", lambda _state, _report: False, "tool:a", leaves(), raises=IN_GRAPH),
+    of_effect("wrap.may_end_early", ["model"], "tool:cut", leaves("cut"), raises=IN_GRAPH),
+    of_effect("wrap.on_fork", "undo", edited, leaves("first", "b"), has_threads=True, raises=(*IN_GRAPH, "served")),
+    of_effect("wrap.keep_open", MOMENT, "tool:a", is_undone_later, has_threads=True, raises=(*IN_GRAPH, "in_block")),
+    of_effect(
+        "wrap.on_rollback",
+        "return",
+        "tool:a, hold:refused",
+        lambda trial: trial.account.undos == ["a"] and not trial.error,
+        raises=(*IN_GRAPH, "in_block"),
+        no_subject={"served": "a turn always returns its rollback"},
+    ),
+]
+
+_TRANSACTION = [
+    *_shared("transaction"),
+    of_effect(
+        "transaction.keep_open", MOMENT, "tool:a", is_undone_later, has_threads=True, raises=(*INNER_BLOCK, "block")
+    ),
+    of_effect("transaction.idempotency_key", "order-", twice, calls("a"), raises=INNER_BLOCK),
+    of_effect("transaction.dry_run", True, "tool:a, catalog:b", calls("b"), raises=INNER_BLOCK),
+]
+
+CASES = [*_EXECUTION, *_GUARANTEES, *_TRUST, *_MONITORING, *_COST, *_KEYWORDS, *_DECORATORS, *_WRAP, *_TRANSACTION]

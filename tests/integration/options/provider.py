@@ -1,0 +1,122 @@
+"""A fake provider, with an account for each cell. The argument ``what`` of a call chooses how it behaves."""
+
+import threading
+import time
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from langgraph.types import interrupt
+
+from countermand import Frozen, Money, StepContext, ToolRefused, ToolUnavailable
+
+CODE = "voucher-4711"
+PRICE = Money(amount=100, currency="eur")
+PATIENCE = 5
+"""The seconds for which a slow request waits for another one: more than a case's timeouts, less than the defaults."""
+
+_AT_ONCE = timedelta(milliseconds=10)
+
+
+class Receipt(Frozen):
+    code: str
+    price: Money
+    text: str
+
+
+class _TooManyRequests(Exception):
+    status_code = 429
+
+
+@dataclass
+class Account:
+    """What the provider has seen, and what it holds.
+
+    Attributes:
+        calls: The ``what`` of each attempt at a call. ``times`` has their arrivals.
+        undos: The same for undos. ``undone_for`` has their users.
+        row: An object that each call updates. ``versions`` has those that the writes to it have named.
+        overlapped: Whether a request has arrived during a slow one.
+    """
+
+    calls: list[str] = field(default_factory=list[str])
+    times: list[float] = field(default_factory=list[float])
+    undos: list[str] = field(default_factory=list[str])
+    undone_for: set[str | None] = field(default_factory=set[str | None])
+    effects: set[str] = field(default_factory=set[str])
+    row: dict[str, str] | None = field(default_factory=lambda: {"what": "old", "note": "old", "etag": "1"})
+    versions: list[str | None] = field(default_factory=list[str | None])
+    probes: int = 0
+    overlapped: bool = False
+    _changed: threading.Condition = field(default_factory=threading.Condition, repr=False)
+
+    def call(self, what: str) -> Receipt:
+        if what == "asking":
+            interrupt("Really?")
+        self.times.append(time.monotonic())
+        self._receive(self.calls, what, is_slow=what == "slow")
+        if what == "refused":
+            raise ToolRefused("declined")
+        if what == "sold_out":
+            raise LookupError("sold out")
+        if what == "down":
+            raise ToolUnavailable("503", retry_after=_AT_ONCE)
+        if what == "busy" and self.calls == ["busy"]:
+            raise _TooManyRequests
+
+        self._apply(what)
+        if what == "lost":
+            raise ToolUnavailable("no answer")
+        return Receipt(code=CODE, price=PRICE, text="x" * 2000 if what == "bulky" else "")
+
+    def undo(self, what: str) -> None:
+        self._receive(self.undos, what, is_slow=what == "slow_undo")
+        if what == "stuck" and self.undos.count(what) <= 3:
+            raise ToolUnavailable("503", retry_after=_AT_ONCE)
+        self.effects.discard(what)
+
+    def wait_for(self, requests: list[str], count: int, seconds: float = PATIENCE) -> bool:
+        """Whether ``calls`` or ``undos`` reaches a length in time."""
+        with self._changed:
+            return self._changed.wait_for(lambda: len(requests) >= count, seconds)
+
+    def _receive(self, requests: list[str], what: str, *, is_slow: bool) -> None:
+        with self._changed:
+            requests.append(what)
+            self._changed.notify_all()
+            if is_slow and len(requests) == 1:
+                self.overlapped = self.wait_for(requests, 2)
+
+    def _apply(self, what: str) -> None:
+        self.effects.add(what)
+        changes = {"annotate": {"note": "new"}, "both": {"what": what, "note": "new"}}.get(what, {"what": what})
+        self.row = None if what == "delete" else (self.row or {}) | changes
+
+
+accounts: dict[str, Account] = {}
+
+
+def undo(account: str, what: str, call: StepContext) -> None:
+    accounts[account].undone_for.add(call.principal.user)
+    accounts[account].undo(what)
+
+
+def probe(account: str, what: str) -> bool:
+    accounts[account].probes += 1
+    return what in accounts[account].effects
+
+
+def read(account: str) -> dict[str, str] | None:
+    return accounts[account].row
+
+
+def read_created(account: str, what: str) -> dict[str, str] | None:
+    return read(account) if what in accounts[account].effects else None
+
+
+def write(account: str, value: dict[str, str], version: str | None = None) -> None:
+    accounts[account].versions.append(version)
+    accounts[account].row = (read(account) or {}) | value
+
+
+def delete(account: str) -> None:
+    accounts[account].row = None

@@ -1,0 +1,35 @@
+"""What the matrix does not try: when a conflict is raised, and inner options that repeat the outer ones."""
+
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Countermand, CountermandError
+from tests.support.own_graphs import GO, THREAD, Desk, chain, simulated_settings
+
+
+def test_a_graph_that_is_a_node_is_checked_before_any_run(tmp_path: Path) -> None:
+    sagas = Countermand(settings=simulated_settings(tmp_path))
+    agent = Desk().agent("book:seat")
+
+    with pytest.raises(CountermandError, match="keep_open"):
+        sagas.wrap(chain(chain(sagas.wrap(agent, keep_open=timedelta(hours=1)))))
+    with pytest.raises(CountermandError, match="a served graph can't have approvals='text'"):
+        sagas.describe(chain(sagas.wrap(agent, approvals="text")), name="travel")
+
+
+def test_an_inner_graph_or_block_may_repeat_the_outer_options(tmp_path: Path) -> None:
+    desk = Desk()
+    options: dict[str, Any] = {"on_fork": "undo", "on_rollback": "return"}
+
+    with Countermand(settings=simulated_settings(tmp_path)) as sagas:
+        inner = sagas.wrap(desk.agent("book:seat", "book:car"), **options)
+        sagas.wrap(chain(inner, checkpointer=InMemorySaver()), **options).invoke(GO, THREAD)
+        for _ in range(2):
+            with sagas.transaction(idempotency_key="trip"), sagas.transaction(idempotency_key="trip"):
+                desk.book("room")
+
+    assert (desk.made, desk.booked) == (["seat", "room"], ["room"])

@@ -1,0 +1,101 @@
+# ruff: noqa: ANN401 - a tool of any form
+"""One call to the provider, in each form in which users write tools; and the other tools that cases call."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any, TypeVar
+
+from langchain_core.tools import StructuredTool, tool
+
+from countermand import (
+    Cost,
+    Execution,
+    Frozen,
+    Guarantees,
+    Monitoring,
+    StepContext,
+    Trust,
+    compensable,
+    irreversible,
+    read_only,
+    restorable,
+)
+from tests.integration.options import provider
+from tests.integration.options.provider import PRICE, Receipt, accounts
+
+T = TypeVar("T")
+
+FORMS = ("function", "langchain", "json_schema", "typed", "lifespan")
+GROUPS: dict[str, Any] = {group.__name__.lower(): group for group in (Execution, Guarantees, Trust, Monitoring, Cost)}
+DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, restorable, irreversible, read_only)}
+
+_REQUIRED: dict[str, dict[str, object]] = {
+    "compensable": {"undo": provider.undo},
+    "restorable": {"read": provider.read, "write": provider.write},
+    "irreversible": {"approval": "never"},
+    "read_only": {},
+}
+
+
+class Order(Frozen):
+    account: str
+    what: str
+
+
+async def in_thread(work: Callable[[], T]) -> T:
+    """Like ``asyncio.to_thread``, whose few threads the waiting cells would use up."""
+    pool = ThreadPoolExecutor(1)
+    done = pool.submit(copy_context().run, work)
+    pool.shutdown(wait=False)
+    return await asyncio.wrap_future(done)
+
+
+def undecorated(name: str, form: str) -> Any:
+    def function(account: str, what: str) -> Receipt:
+        """Call the provider."""
+        return accounts[account].call(what)
+
+    async def typed(_call: StepContext, args: Order) -> Receipt:
+        return await in_thread(lambda: function(args.account, args.what))
+
+    def forward(**arguments: str) -> object:
+        return function(**arguments).model_dump()
+
+    async def aforward(**arguments: str) -> object:
+        return await in_thread(lambda: forward(**arguments))
+
+    function.__name__ = name
+    typed.__name__ = name
+    if form == "json_schema":
+        schema = Order.model_json_schema()
+        return StructuredTool(name=name, description="Call.", args_schema=schema, func=forward, coroutine=aforward)
+    if form == "langchain":
+        return tool(function)
+    return typed if form == "typed" else function
+
+
+def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:
+    """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``execution.timeout``."""
+    keywords = _REQUIRED[kind] | section(options, "") | section(options, kind)
+    for keyword, group in GROUPS.items():
+        if fields := section(options, keyword):
+            keywords[keyword] = group(**fields)
+    return DECORATORS[kind](**keywords)(undecorated(name, form))
+
+
+def section(options: Mapping[str, object], owner: str) -> dict[str, Any]:
+    """The options that are named ``<owner>.<name>``, by that name."""
+    return {name.rpartition(".")[2]: value for name, value in options.items() if name.rpartition(".")[0] == owner}
+
+
+def other_tools() -> list[Any]:
+    return [
+        declare("hold", "function", "compensable", {"cost": "free"}),
+        declare("prepay", "function", "compensable", {"cost.price": lambda: PRICE, "cost.purchase": "account"}),
+        declare("spend", "function", "compensable", {"trust.argument_ids": {"what": "voucher"}}),
+        declare("remit", "function", "compensable", {"trust.sensitive": ("what",)}),
+        declare("catalog", "function", "read_only", {}),
+        declare("inbox", "function", "read_only", {"trust.untrusted_output": True}),
+    ]
