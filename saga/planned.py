@@ -17,7 +17,7 @@ from temporalio.common import WorkflowIDReusePolicy
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.model.errors import SagaRolledBack, ToolUnavailable
 from countermand.saga.model.plan import (
     PLANNED_SAGA,
     InvalidArguments,
@@ -146,8 +146,17 @@ async def _run_group(guard: Guard, group: Sequence[tuple[PlannedStep, AnyTool]],
     # an irreversible call could not be undone if its sibling were then refused.
     for call in admitted:
         await guard.clear(call)
-    await asyncio.gather(*map(guard.run, admitted))
+    await asyncio.gather(*(_run_call(guard, call) for call in admitted))
     return [call.step for call in admitted]
+
+
+async def _run_call(guard: Guard, call: Admitted) -> None:
+    """Make a call. The plan needs it, even if it is a read, unless its tool declares ``on_failure="continue"``."""
+    try:
+        await guard.run(call)
+    except ToolUnavailable:
+        if call.step.tool.execution.on_failure != "continue":
+            raise
 
 
 def _with_tools(group: Sequence[PlannedStep]) -> list[tuple[PlannedStep, AnyTool]]:

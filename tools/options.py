@@ -38,6 +38,7 @@ def with_options(
     """Return a copy of a tool with its cost, guarantees and options applied. Raises ``ToolDeclarationError``."""
     _check_fits_effect(tool, options)
     _check_execution(tool, options.get("execution", Execution()))
+    _check_read(tool, options)
     _check_cost(tool, cost)
 
     if isinstance(cost, Cost):
@@ -79,6 +80,17 @@ def _check_execution(tool: AnyTool, execution: Execution) -> None:
     for option in ("undo_timeout", "undo_attempts", "independent_undo"):
         if tool.undo is None and getattr(execution, option):
             raise ToolDeclarationError(f"tool {tool.name!r} has no undo: remove {option}= from its Execution")
+
+
+def _check_read(tool: AnyTool, options: ToolOptions) -> None:
+    """Reject the options of a read that only an effect can use."""
+    if tool.effect is not Effect.READ:
+        return
+    name = f"tool {tool.name!r}"
+    if options.get("monitoring", Monitoring()) != Monitoring():
+        raise ToolDeclarationError(f"{name} only reads, and reports list only effects: remove monitoring=")
+    if options.get("execution", Execution()).lock_timeout != Execution().lock_timeout:
+        raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove lock_timeout=")
 
 
 def _check_cost(tool: AnyTool, cost: Cost | Literal["free"] | None) -> None:

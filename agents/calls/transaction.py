@@ -47,7 +47,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport, SagaState
-from countermand.saga.model.toolset import has_lifespan
+from countermand.saga.model.toolset import has_lifespan, runs_on_worker
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import Carried, SessionState
@@ -318,6 +318,11 @@ class Transaction:
         # that the application was given.
         if has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
+        if definition.declared.interrupts_first and (runs_on_worker(tool) or tool.outbox):
+            raise ToolDeclarationError(
+                f"tool {tool.name!r} runs on a worker, where it can't interrupt a graph: remove interrupts_first=, and "
+                "ask in a node or with approval='always'"
+            )
 
         # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
         # If the saga has started before its first step, a thread has found it already. That does not follow with

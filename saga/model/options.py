@@ -93,6 +93,7 @@ class Execution:
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is. It then neither waits
             for a failing undo, nor makes the undos of earlier steps wait when it fails.
         on_failure: After the last attempt: ``rollback`` (default for effects) or ``continue`` (default for reads).
+            A plan continues only if this is declared, and then can't use the result in a later step.
         parallel: With False, its call runs alone: after the calls before it in the model's message, and before the
             declared effects that follow it.
         after: The tools whose calls in the same message must succeed before this one starts, in whichever order the

@@ -138,8 +138,8 @@ def _check_result_sources(step: PlannedStep, tool: AnyTool, earlier: Sequence[An
 
 
 def _result_fields(tool: AnyTool) -> set[str]:
-    if tool.outbox:
-        # A queued call has no result until the commit.
+    if tool.outbox or tool.execution.on_failure == "continue":
+        # A queued call has no result until the commit, and one that is allowed to fail may never have one.
         return set()
     return {*tool.result.model_fields, *tool.result.model_computed_fields}
 
