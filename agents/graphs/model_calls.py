@@ -97,10 +97,7 @@ class _ModelWatcher(BaseCallbackHandler):
     ) -> None:
         transaction = self._transaction
         metadata = metadata or {}
-        if transaction.options.budgets:
-            # Asking for the budget may start the saga. Only within a task can its principal be read.
-            transaction.check_open()
-            transaction.apply_options()
+        _prepare_for_budgets(transaction)
         model, name = model_in(metadata)
         call = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
         self._calls[run_id] = call
@@ -183,6 +180,8 @@ class _AsyncGate(AsyncCallbackHandler):
     @override
     async def on_chat_model_start(self, *args: Any, metadata: dict[str, Any] | None = None, **kwargs: Any) -> None:
         transaction = self._transaction
+        # In a subgraph, LangChain may call this handler before the one that records the call.
+        _prepare_for_budgets(transaction)
         await AsyncCaller(transaction.engine.submit, partial(_admit, transaction, agent_in(metadata or {}))).wait()
 
 
@@ -197,6 +196,13 @@ def answer_in(response: LLMResult) -> AIMessage | None:
     choices = list(chain.from_iterable(response.generations))
     answer = getattr(choices[0], "message", None) if choices else None
     return answer if isinstance(answer, AIMessage) else None
+
+
+def _prepare_for_budgets(transaction: Transaction) -> None:
+    """Fix the saga's policy and principal, since asking for a budget may start it. Call this within a graph's task."""
+    if transaction.options.budgets:
+        transaction.check_open()
+        transaction.apply_options()
 
 
 def _is_gated(transaction: Transaction) -> bool:

@@ -12,15 +12,17 @@ from itertools import pairwise
 from countermand import Limit, Limits, Policy, Principal, Settings, Toolset
 from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.usage import Budget, ModelBudgets
+from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.records.lines import SagaLine
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.reconcile import reconcile
 from countermand.testing.servers import until
 from tests.integration.options import provider
-from tests.integration.options.entry_points import Trial
+from tests.integration.options.entry_points import Trial, served
 from tests.integration.options.matrix import Case, Cell, application
 from tests.integration.options.provider import CODE, PRICE
 from tests.integration.options.tools import declare, in_thread
+from tests.support.sagas.approvals import wait_for_approvals
 
 SECOND = timedelta(seconds=1)
 MOMENT = timedelta(milliseconds=200)
@@ -34,12 +36,18 @@ PRICED = {"cost.price": lambda: PRICE}
 NOBODY_APPROVES = Policy(approval_within=MOMENT)
 ONE_PURCHASE = Policy(limits=Limits(saga=Limit(money=PRICE)))
 
-NO_MESSAGE = dict.fromkeys(("block", "plan", "own_workflow"), "code orders its own calls: there is no model's message")
-NO_GRAPH = dict.fromkeys(("block", "plan", "own_workflow"), "there is no graph to interrupt")
+NO_MESSAGE: dict[str, str] = dict.fromkeys(
+    ("block", "plan", "own_workflow"), "code orders its own calls: there is no model's message"
+)
+NO_GRAPH: dict[str, str] = dict.fromkeys(("block", "plan", "own_workflow"), "there is no graph to interrupt")
 
 IN_GRAPH = ("as_node", "in_node", "in_served")
 SERVED = ("served", "in_served")
-ON_WORKER = [f"lifespan in {entry_point}" for entry_point in ("sync_wrap", "async_wrap", "block", "served")]
+ON_WORKER = [
+    f"{form} in {entry_point}"
+    for form in ("typed", "lifespan")
+    for entry_point in ("sync_wrap", "async_wrap", "block", "served")
+]
 INNER_BLOCK = ("block_in_block", "block_in_node")
 
 not_for_reads = partial(Case, raises=("read_only",))
@@ -137,9 +145,21 @@ async def twice(trial: Trial) -> None:
     await trial.run("tool:a")
 
 
+async def _grant_in_inbox(trial: Trial) -> None:
+    """A served graph does not return its interrupt, but waits for an answer in the inbox."""
+    if trial.enter is served:
+        client = await trial.app.sagas.client()
+        (request,) = await wait_for_approvals(client.get_workflow_handle(f"{trial.id}/t1"))
+        await decide_approval(client, request.id, granted=True, by="grace")
+
+
 def confirmed(script: str) -> Callable[[Trial], Awaitable[None]]:
     async def run(trial: Trial) -> None:
-        await trial.run(script)
+        operator = asyncio.create_task(_grant_in_inbox(trial))
+        try:
+            await trial.run(script)
+        finally:
+            operator.cancel()
         if not trial.error and not trial.account.calls:
             await trial.say("yes")
 
@@ -176,7 +196,14 @@ _EXECUTION = [
         calls("down", "b"),
         given=FENCED | ONE_ATTEMPT,
     ),
-    of_read("execution.on_failure", "rollback", "hold:a, tool:down, hold:b", calls("a", "down"), given=ONE_ATTEMPT),
+    of_read(
+        "execution.on_failure",
+        "rollback",
+        "hold:a, tool:down, hold:b",
+        calls("a", "down"),
+        given=ONE_ATTEMPT,
+        no_subject={"plan": "it rolls back after a failed read by default"},
+    ),
     not_for_reads("execution.lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{account}"}),
     not_for_reads(
         "execution.undo_timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1
