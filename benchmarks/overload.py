@@ -45,7 +45,7 @@ from countermand import (
     compensable,
 )
 from countermand.testing import ScriptedModel
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 
 SIZES = {
     "burst": 5_000,

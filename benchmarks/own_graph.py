@@ -47,7 +47,7 @@ from temporalio.worker import Worker
 
 from countermand import Countermand, Settings, compensable, read_only
 from countermand.testing import temporal_local
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 
 Run = Callable[[], Awaitable[object]]
 PEER, CONCURRENCY, DBOS = "temporalio_langgraph", 16, "dbos==3.9.0"

@@ -50,8 +50,8 @@ from countermand.saga.audit.log import AuditLog
 from countermand.settings import Queues, Settings
 from countermand.tools.loading import load_graph
 from order_desk.client import providers_at
-from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"

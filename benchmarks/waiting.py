@@ -44,7 +44,7 @@ from countermand.saga import PlannedSaga
 from countermand.saga.history.requests import bounded_gather
 from countermand.settings import Settings
 from countermand.tools.loading import load_graph
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 
 WAIT = timedelta(days=3)
 ROUNDS = 3

@@ -28,7 +28,7 @@ from countermand.saga.model.plan import (
     validate_plan,
 )
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
@@ -134,7 +134,9 @@ async def run_plan(guard: Guard, plan: Plan) -> None:
         raise
 
 
-async def _run_group(guard: Guard, group: Sequence[tuple[PlannedStep, AnyTool]], earlier: Sequence[Step]) -> list[Step]:
+async def _run_group(
+    guard: Guard, group: Sequence[tuple[PlannedStep, ToolSpec]], earlier: Sequence[Step]
+) -> list[Step]:
     """Make the calls of one group in parallel, with the results of the ``earlier`` steps, and return their steps."""
     results = {no: step.result or {} for no, step in enumerate(earlier, start=1)}
     admitted: list[Admitted] = []
@@ -159,12 +161,12 @@ async def _run_call(guard: Guard, call: Admitted) -> None:
             raise
 
 
-def _with_tools(group: Sequence[PlannedStep]) -> list[tuple[PlannedStep, AnyTool]]:
+def _with_tools(group: Sequence[PlannedStep]) -> list[tuple[PlannedStep, ToolSpec]]:
     """Pair each step with the served tool that it names. A plan with an unknown tool fails before its first call."""
     return [(step, _tool_of(step)) for step in group]
 
 
-def _tool_of(step: PlannedStep) -> AnyTool:
+def _tool_of(step: PlannedStep) -> ToolSpec:
     tool = served_tools().get(step.tool)
     if tool is None:
         raise invalid_plan(f"the plan names an unknown tool: {step.tool!r}")

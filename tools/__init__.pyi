@@ -3,6 +3,6 @@ from countermand.saga.model.keys import derive_key as derive_key
 from countermand.saga.model.options import EffectStatus as EffectStatus
 from countermand.saga.model.options import ListedEffect as ListedEffect
 from countermand.saga.model.pending import Queued as Queued
-from countermand.saga.model.tool import Tool as Tool
+from countermand.saga.model.tool import ToolSpec as ToolSpec
 from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.outlook import Outlook, references_in, value_mark
-from countermand.saga.model.tool import AnyTool, Tracking
+from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.types import JsonObject, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
 from countermand.tools.functions import CALL_KEY, arguments_of, field_of, values_for
@@ -26,7 +26,7 @@ from countermand.tools.results import Results
 _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
 
 
-def with_guarded_undo(tool: AnyTool, access: Access, results: Results) -> AnyTool:
+def with_guarded_undo(tool: ToolSpec, access: Access, results: Results) -> ToolSpec:
     """Let a tool's undo run only while the new object is as the call has left it. Raises ``ToolDeclarationError``."""
     creation = _Creation(tool, access, results)
 
@@ -41,7 +41,7 @@ def with_guarded_undo(tool: AnyTool, access: Access, results: Results) -> AnyToo
 class _Creation:
     """The functions of a ``compensable`` tool with ``read=``."""
 
-    def __init__(self, tool: AnyTool, access: Access, results: Results) -> None:
+    def __init__(self, tool: ToolSpec, access: Access, results: Results) -> None:
         self._reader = Reader(tool, access, {CALL_KEY, "result", *results.fields})
         # What ``read`` takes from the call's result: ``result`` itself, or fields of it such as ``issue_id``.
         self._from_result = self._reader.callback.needs - {*self._reader.arguments, *OF_CALL, CALL_KEY}

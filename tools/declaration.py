@@ -38,7 +38,7 @@ from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOpti
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
     Effect,
@@ -191,7 +191,7 @@ class Declaration:
         return meaning
 
 
-def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
+def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpec:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
     _check_alternatives(bare, declared.alternatives)
     if inspect.iscoroutinefunction(declared.record):
@@ -229,7 +229,7 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     return tool
 
 
-def _with_default_timeouts(tool: AnyTool) -> Execution:
+def _with_default_timeouts(tool: ToolSpec) -> Execution:
     """Give an effect long timeouts where giving up early would do harm, unless the user has chosen one."""
     execution = tool.execution
     if tool.effect is Effect.READ or execution.timeout is not None:
@@ -242,19 +242,19 @@ def _with_default_timeouts(tool: AnyTool) -> Execution:
     return replace(execution, undo_timeout=execution.undo_timeout or _PATIENT_TIMEOUT)
 
 
-def _argument_names(tool: AnyTool) -> set[str]:
+def _argument_names(tool: ToolSpec) -> set[str]:
     """The arguments that a callback can ask for by name. Three names always mean something else."""
     return defaults_of(tool.args).keys() - {"args", "call", "result"}
 
 
-def _check_alternatives(tool: AnyTool, alternatives: Collection[str]) -> None:
+def _check_alternatives(tool: ToolSpec, alternatives: Collection[str]) -> None:
     arguments = _argument_names(tool)
     if not set(alternatives) <= arguments:
         names = ", ".join(sorted(arguments))
         raise ToolDeclarationError(f"tool {tool.name!r}: alternatives is {alternatives!r}: list some of {names}")
 
 
-def _without_undo_by_key(tool: AnyTool) -> AnyTool:
+def _without_undo_by_key(tool: ToolSpec) -> ToolSpec:
     """Mark a tool whose undo can't find an effect by its key, even if the provider takes keys."""
     if tool.guarantees.rejects_late_calls:
         raise ToolDeclarationError(
@@ -270,7 +270,7 @@ def _without_undo_by_key(tool: AnyTool) -> AnyTool:
 class _Undo:
     """A user's undo function, and what follows from its parameters. Raises ``ToolDeclarationError``."""
 
-    def __init__(self, tool: AnyTool, function: Function, declared: Declaration, results: Results) -> None:
+    def __init__(self, tool: ToolSpec, function: Function, declared: Declaration, results: Results) -> None:
         self._role = f"tool {tool.name!r}: its undo"
         self._declared = declared
         self._results = results
@@ -330,7 +330,7 @@ class _Undo:
         has_other_way = self._is_keyed or self._takes_reference or self._declared.probe is not None
         return bool(self._from_result) and not has_other_way
 
-    def _check_type_of_args(self, tool: AnyTool) -> None:
+    def _check_type_of_args(self, tool: ToolSpec) -> None:
         """Reject an undo whose ``args`` is annotated with the model of another tool."""
         expected = self._callback.hint("args")
         if not (isinstance(expected, type) and issubclass(expected, BaseModel)):
@@ -360,7 +360,7 @@ class _Undo:
                 f"{CALL_KEY!r} for that call's key"
             )
 
-    def attach_to(self, tool: AnyTool) -> AnyTool:
+    def attach_to(self, tool: ToolSpec) -> ToolSpec:
         """Return a copy of a tool that has this undo."""
 
         # Whoever approves a call reads what its undo does. A bound method could not take the user's docstring.
@@ -437,7 +437,7 @@ def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> U
 # The probe, the price and the preview.
 
 
-def _with_probe(tool: AnyTool, function: Function, results: Results) -> AnyTool:
+def _with_probe(tool: ToolSpec, function: Function, results: Results) -> ToolSpec:
     """Attach a user's function that looks up a call at its provider."""
     role = f"tool {tool.name!r}: its probe"
     offered = {"args", *_argument_names(tool), *_OF_CONTEXT}
@@ -481,7 +481,7 @@ def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[Base
     return Probed(ProbeAnswer.LANDED, results.record(answer))
 
 
-def _price(tool: AnyTool, function: Function) -> Callable[[BaseModel], Awaitable[Money]]:
+def _price(tool: ToolSpec, function: Function) -> Callable[[BaseModel], Awaitable[Money]]:
     """Wrap a user's price function. It gets only arguments, because the policy needs the price before the step."""
     offered = {"args", *_argument_names(tool)}
     callback = Callback.of(function, offered, tool.args, role=f"tool {tool.name!r}: its price")
@@ -492,7 +492,7 @@ def _price(tool: AnyTool, function: Function) -> Callable[[BaseModel], Awaitable
     return price
 
 
-def _with_preview(tool: AnyTool, look: Callable[[StepContext], Awaitable[Outlook]]) -> AnyTool:
+def _with_preview(tool: ToolSpec, look: Callable[[StepContext], Awaitable[Outlook]]) -> ToolSpec:
     """Attach a kit's preview. A kit keeps its own record under the step's key, so it needs only the context."""
 
     async def preview(call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Outlook:

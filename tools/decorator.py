@@ -1,6 +1,6 @@
 """``@compensable``, ``@restorable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool.
 
-A decorator collects its arguments in a ``Declaration``. ``tools/langchain/declaring.py`` applies that to a function, a
+A decorator collects its arguments in a ``Declaration``. ``tools/adapters/declaring.py`` applies that to a function, a
 LangChain tool or an MCP tool, and returns the same kind of object for each.
 """
 
@@ -14,19 +14,19 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.options import Cost, Guarantees, ToolOptions
 from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.types import Effect, StepContext
+from countermand.tools.adapters.typed_functions import bare_spec_of
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function
 from countermand.tools.objects import Access
 from countermand.tools.refusals import Refusals, ResultCheck
 from countermand.tools.results import Results
-from countermand.tools.typed_functions import bare_spec_of
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
 
-    from countermand.tools.langchain.saga_tool import SagaTool
+    from countermand.tools.adapters.saga_tool import SagaTool
 
 _Typed = Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending]
 
@@ -101,11 +101,11 @@ class Decorator:
     def __call__(self, target: "BaseTool | Function", /) -> "SagaTool": ...
     def __call__(self, target: "BaseTool | Function", /) -> "SagaTool":
         """Declare the tool. Raises ``ToolDeclarationError``."""
-        from countermand.tools.langchain import declaring  # noqa: PLC0415 - loading LangChain takes a second
+        from countermand.tools.adapters import declaring  # noqa: PLC0415 - loading LangChain takes a second
 
         return declaring.declare(target, self._declared)
 
-    def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
+    def define(self, function: _Typed[ArgsT, ResultT]) -> ToolSpec[ArgsT, ResultT]:
         """For the built-in tools: make only the specification, without loading LangChain."""
         bare = bare_spec_of(function, self._declared)
         return complete(bare, self._declared, Results(bare.result))
@@ -214,7 +214,7 @@ def restorable(
     reader = _as_reader(read)
     writable: Collection[str] | None = None
     if _is_langchain_tool(write):
-        from countermand.tools.langchain.as_functions import as_writer  # noqa: PLC0415 - as in ``Decorator``
+        from countermand.tools.adapters.as_functions import as_writer  # noqa: PLC0415 - as in ``Decorator``
 
         writable = cast("BaseTool", write).args.keys()
         write = as_writer(cast("BaseTool", write), reader, version)
@@ -240,7 +240,7 @@ def _is_langchain_tool(given: object) -> bool:
 def _as_function(given: "Function | BaseTool") -> Function:
     if not _is_langchain_tool(given):
         return cast("Function", given)
-    from countermand.tools.langchain.as_functions import as_function  # noqa: PLC0415 - as in ``Decorator``
+    from countermand.tools.adapters.as_functions import as_function  # noqa: PLC0415 - as in ``Decorator``
 
     return as_function(cast("BaseTool", given))
 
@@ -248,7 +248,7 @@ def _as_function(given: "Function | BaseTool") -> Function:
 def _as_reader(given: "Function | BaseTool") -> Function:
     if not _is_langchain_tool(given):
         return cast("Function", given)
-    from countermand.tools.langchain.as_functions import as_reader  # noqa: PLC0415 - as in ``Decorator``
+    from countermand.tools.adapters.as_functions import as_reader  # noqa: PLC0415 - as in ``Decorator``
 
     return as_reader(cast("BaseTool", given))
 

@@ -36,8 +36,8 @@ from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, Too
 from countermand.saga.model.options import Guarantees
 from countermand.saga.model.outlook import Cell, Outlook
 from countermand.saga.model.types import StepContext, Undone
+from countermand.tools.adapters.saga_tool import error_in, text_of
 from countermand.tools.decorator import compensable
-from countermand.tools.langchain.saga_tool import error_in, text_of
 
 __all__ = ["undoable"]
 

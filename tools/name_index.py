@@ -12,7 +12,7 @@ from weakref import WeakValueDictionary
 
 from temporalio import workflow
 
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect
 
 
@@ -28,8 +28,8 @@ class _Name:
 
     has_effect: bool = False
     is_composite: bool = False
-    alive: WeakValueDictionary[tuple[str, int], AnyTool] = field(
-        default_factory=WeakValueDictionary[tuple[str, int], AnyTool]
+    alive: WeakValueDictionary[tuple[str, int], ToolSpec] = field(
+        default_factory=WeakValueDictionary[tuple[str, int], ToolSpec]
     )
 
 
@@ -40,7 +40,7 @@ _successors: dict[str, set[str]] = {}
 _lock = threading.Lock()
 
 
-def note(tool: AnyTool, *, is_composite: bool = False) -> None:
+def note(tool: ToolSpec, *, is_composite: bool = False) -> None:
     """Note that a tool was declared."""
     if workflow.unsafe.in_sandbox():
         # The sandbox runs a workflow's module again. Its tools are copies that nothing calls.
@@ -102,13 +102,13 @@ def may_be_composite(name: str) -> bool:
     return name in _names and _names[name].is_composite
 
 
-def tools_named(name: str) -> list[AnyTool]:
+def tools_named(name: str) -> list[ToolSpec]:
     """All tools with this name that still exist."""
     with _lock:
         return list(_names[name].alive.values()) if name in _names else []
 
 
-def variants(name: str) -> list[AnyTool]:
+def variants(name: str) -> list[ToolSpec]:
     """The tools with this name that still exist. Those with equal options, as from one factory, count as one."""
     if name not in _names:
         return []

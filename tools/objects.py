@@ -20,7 +20,7 @@ from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.model.wording import for_developer
 from countermand.tools.functions import Callback, Function, defaults_of
@@ -80,7 +80,7 @@ class Reading(NamedTuple):
 class Reader:
     """Reads the object of a tool's calls. ``offered`` names what ``read`` may ask for, besides the call's arguments."""
 
-    def __init__(self, tool: AnyTool, access: Access, offered: Collection[str] = ()) -> None:
+    def __init__(self, tool: ToolSpec, access: Access, offered: Collection[str] = ()) -> None:
         if isinstance(access.fields, str) or (access.fields is not None and not access.fields):
             raise ToolDeclarationError(f"tool {tool.name!r}: fields is {access.fields!r}: pass a list of names")
         self.arguments = defaults_of(tool.args).keys()

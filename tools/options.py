@@ -16,7 +16,7 @@ from pydantic import AwareDatetime, FutureDatetime, PastDatetime
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.locks import FIELD
 from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
-from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.types import (
     Effect,
     JsonObject,
@@ -33,8 +33,8 @@ _LINKS = frozenset({"url", "urls", "uri"})
 
 
 def with_options(
-    tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
-) -> Tool[ArgsT, ResultT]:
+    tool: ToolSpec[ArgsT, ResultT], cost: Cost | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
+) -> ToolSpec[ArgsT, ResultT]:
     """Return a copy of a tool with its cost, guarantees and options applied. Raises ``ToolDeclarationError``."""
     _check_fits_effect(tool, options)
     _check_execution(tool, options.get("execution", Execution()))
@@ -60,7 +60,7 @@ def with_options(
     return with_trust(tool, options.get("trust", Trust()))
 
 
-def _check_fits_effect(tool: AnyTool, options: ToolOptions) -> None:
+def _check_fits_effect(tool: ToolSpec, options: ToolOptions) -> None:
     """Reject an unknown option, and an undo or an outbox that does not fit the tool's kind of effect."""
     name = f"tool {tool.name!r}"
     if unknown := options.keys() - ToolOptions.__optional_keys__:
@@ -75,14 +75,14 @@ def _check_fits_effect(tool: AnyTool, options: ToolOptions) -> None:
         raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
 
 
-def _check_execution(tool: AnyTool, execution: Execution) -> None:
+def _check_execution(tool: ToolSpec, execution: Execution) -> None:
     """Reject the options of an undo for a tool that has none."""
     for option in ("undo_timeout", "undo_attempts", "independent_undo"):
         if tool.undo is None and getattr(execution, option):
             raise ToolDeclarationError(f"tool {tool.name!r} has no undo: remove {option}= from its Execution")
 
 
-def _check_read(tool: AnyTool, options: ToolOptions) -> None:
+def _check_read(tool: ToolSpec, options: ToolOptions) -> None:
     """Reject the options of a read that only an effect can use."""
     if tool.effect is not Effect.READ:
         return
@@ -93,7 +93,7 @@ def _check_read(tool: AnyTool, options: ToolOptions) -> None:
         raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove lock_timeout=")
 
 
-def _check_cost(tool: AnyTool, cost: Cost | Literal["free"] | None) -> None:
+def _check_cost(tool: ToolSpec, cost: Cost | Literal["free"] | None) -> None:
     name = f"tool {tool.name!r}"
     if not isinstance(cost, Cost):
         if cost not in {None, "free"}:
@@ -107,7 +107,7 @@ def _check_cost(tool: AnyTool, cost: Cost | Literal["free"] | None) -> None:
         raise ToolDeclarationError(f"{name}: purchase={cost.purchase!r} is not one of its arguments")
 
 
-def _argument_schemas(tool: AnyTool) -> dict[str, Any]:
+def _argument_schemas(tool: ToolSpec) -> dict[str, Any]:
     """The JSON schema of each argument, by its name."""
     return tool.args.model_json_schema(by_alias=False).get("properties", {})
 
@@ -116,7 +116,7 @@ def _as_tuple(given: str | Sequence[str]) -> tuple[str, ...]:
     return (given,) if isinstance(given, str) else tuple(given)
 
 
-def _former_names(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
+def _former_names(tool: ToolSpec, given: str | Sequence[str]) -> tuple[str, ...]:
     """Check the option ``formerly``, and return its names."""
     names = _as_tuple(given)
     are_names = all(type(name) is str and name for name in names)
@@ -128,7 +128,7 @@ def _former_names(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
 # The option ``locks``.
 
 
-def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...]:
+def _lock_templates(tool: ToolSpec, locks: str | Sequence[str]) -> tuple[str, ...]:
     """Check the option ``locks``, and return its templates, such as ``account:{source}``."""
     name = f"tool {tool.name!r}"
     if callable(locks):
@@ -165,7 +165,7 @@ def _lock_problem(template: str, schema: JsonObject) -> str:
 # The option ``once_per``.
 
 
-def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
+def _once_per(tool: ToolSpec, given: str | Sequence[str]) -> tuple[str, ...]:
     """Check the option ``once_per``, and return the names of its arguments."""
     name = f"tool {tool.name!r}"
     if tool.effect is Effect.READ:
@@ -179,7 +179,7 @@ def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
     return arguments
 
 
-def _check_identifies_action(tool: AnyTool, argument: str) -> None:
+def _check_identifies_action(tool: ToolSpec, argument: str) -> None:
     """Reject an argument of ``once_per`` if two calls could record the same value differently.
 
     Calls are compared by their recorded JSON. The second call would pass for another action, and take effect too.
@@ -215,7 +215,7 @@ def _has_many_spellings(hint: object) -> bool:
 # The option ``trust``.
 
 
-def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]:
+def with_trust(tool: ToolSpec[ArgsT, ResultT], trust: Trust) -> ToolSpec[ArgsT, ResultT]:
     """Return a copy of a tool with its ``trust`` options checked and applied. Raises ``ToolDeclarationError``."""
     _check_trust(tool, trust)
 
@@ -229,7 +229,7 @@ def with_trust(tool: Tool[ArgsT, ResultT], trust: Trust) -> Tool[ArgsT, ResultT]
     return tool
 
 
-def _check_trust(tool: AnyTool, trust: Trust) -> None:
+def _check_trust(tool: ToolSpec, trust: Trust) -> None:
     name = f"tool {tool.name!r}"
     if isinstance(trust.sensitive, str) or isinstance(trust.trusted_fields, str):
         raise ToolDeclarationError(f"{name}: sensitive and trusted_fields take a tuple of names, such as ('to',)")
@@ -240,7 +240,7 @@ def _check_trust(tool: AnyTool, trust: Trust) -> None:
             raise ToolDeclarationError(f"{name}: {option} names {min(unknown)!r}, which is not one of its arguments")
 
 
-def _sensitive_arguments(tool: AnyTool, trust: Trust) -> tuple[str, ...]:
+def _sensitive_arguments(tool: ToolSpec, trust: Trust) -> tuple[str, ...]:
     """The sensitive arguments, each under its name and its aliases: a call may use any of these spellings."""
     if trust.sensitive is not None:
         chosen = frozenset(trust.sensitive)
@@ -256,7 +256,7 @@ def _sensitive_arguments(tool: AnyTool, trust: Trust) -> tuple[str, ...]:
     return tuple(sorted(sensitive))
 
 
-def _with_owner_checks(tool: Tool[ArgsT, ResultT], owns: Mapping[str, Function]) -> Tool[ArgsT, ResultT]:
+def _with_owner_checks(tool: ToolSpec[ArgsT, ResultT], owns: Mapping[str, Function]) -> ToolSpec[ArgsT, ResultT]:
     """Attach the functions that say whether a principal owns an id. ``owns`` has one for each kind of id.
 
     For the kind ``order``, a function may take ``order_id`` and ``principal``. It may also take the ids of any kind

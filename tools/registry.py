@@ -18,7 +18,7 @@ from typing import cast
 from weakref import WeakValueDictionary
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import AnyTool, Declared
+from countermand.saga.model.tool import Declared, ToolSpec
 from countermand.saga.model.toolset import Toolset, has_lifespan
 from countermand.tools import name_index
 
@@ -42,7 +42,7 @@ class ToolRegistry:
         self._replaceable: set[str] = set()
         # The latest tool of each name that ``discover`` has accepted, and all of them by their ``id()``.
         self._discovered: dict[str, Declared] = {}
-        self._ever_discovered = WeakValueDictionary[int, AnyTool]()
+        self._ever_discovered = WeakValueDictionary[int, ToolSpec]()
         self._ambiguous: set[str] = set()
         # The names of the tools that were discovered only by a call, and are in no wrapped graph.
         self._only_called: set[str] = set()
@@ -105,7 +105,7 @@ class ToolRegistry:
         self._ever_discovered[id(tool)] = tool
         self._discovered[tool.name] = declared
 
-    def find(self, name: str) -> AnyTool | None:
+    def find(self, name: str) -> ToolSpec | None:
         """Return the tool with this name or former name; None if the application has none, or several."""
         current = name_index.current_name(name)
         declared = self.given.get(current) or self._find_later(current)
@@ -131,7 +131,7 @@ class ToolRegistry:
             return None
         return declared
 
-    def _could_be_confused(self, tool: AnyTool, other: AnyTool) -> bool:
+    def _could_be_confused(self, tool: ToolSpec, other: ToolSpec) -> bool:
         """Whether a step with a tool's name may be a call of another module-level tool.
 
         Say each tenant has a module with a tool ``book``, and this process has only served the first tenant so far.
@@ -156,7 +156,7 @@ class ToolRegistry:
         is_explicit = name in self.given or name in self.added
         return self.find(name) is None or (name in self._only_called and not is_explicit)
 
-    def note_call(self, tool: AnyTool) -> None:
+    def note_call(self, tool: ToolSpec) -> None:
         """Warn, once for each name, if another process would need a tool that is called, and would not find it."""
         found = self.find(tool.name)
         if found is tool:
@@ -187,17 +187,17 @@ class ToolRegistry:
             )
 
 
-def is_module_level(tool: AnyTool) -> bool:
+def is_module_level(tool: ToolSpec) -> bool:
     """Whether every process that imports a tool's module has that tool."""
     return module_of(tool) is not None
 
 
-def module_of(tool: AnyTool) -> Mapping[str, object] | None:
+def module_of(tool: ToolSpec) -> Mapping[str, object] | None:
     """The global variables of the module that defines one of a tool's functions, and holds the tool; or None."""
     return next((namespace for namespace in tool.site.namespaces() if _variable_in(namespace, tool)), None)
 
 
-def _variable_in(namespace: Mapping[str, object], tool: AnyTool) -> str | None:
+def _variable_in(namespace: Mapping[str, object], tool: ToolSpec) -> str | None:
     """The variable whose value is the tool, or a toolset with it. A list or a dict may be a cache of users' tools."""
     for name, value in dict(namespace).items():
         # A variable may be a proxy, which fails outside of a request. Even ``isinstance`` would read an attribute.

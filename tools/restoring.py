@@ -26,7 +26,7 @@ from pydantic import BaseModel, JsonValue
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, UndoConflict
 from countermand.saga.model.outlook import Cell, Outlook, mark, value_mark
-from countermand.saga.model.tool import AnyTool, Tracking
+from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
 from countermand.tools.functions import Callback, Function, arguments_of, values_for
@@ -49,7 +49,7 @@ from countermand.tools.objects import (
 )
 
 
-def with_restore(tool: AnyTool, access: Access) -> AnyTool:
+def with_restore(tool: ToolSpec, access: Access) -> ToolSpec:
     """Give a tool the undo and the probe of ``restorable``. Raises ``ToolDeclarationError``."""
     restorer = _Restorer(tool, access)
     return replace(
@@ -68,7 +68,7 @@ def with_restore(tool: AnyTool, access: Access) -> AnyTool:
     )
 
 
-def lock_of(tool: AnyTool, access: Access) -> str:
+def lock_of(tool: ToolSpec, access: Access) -> str:
     """The template of the lock by which the sagas that change one object take turns.
 
     The arguments that ``read`` requires identify the object: ``read=lambda seat: ...`` gives ``object:seat={seat}``.
@@ -85,7 +85,7 @@ def lock_of(tool: AnyTool, access: Access) -> str:
 class _Restorer:
     """The functions of one ``restorable`` tool."""
 
-    def __init__(self, tool: AnyTool, access: Access) -> None:
+    def __init__(self, tool: ToolSpec, access: Access) -> None:
         self._reader = Reader(tool, access)
         self._access = access
         offered = {*self._reader.arguments, *OF_CALL}

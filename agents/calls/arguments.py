@@ -28,12 +28,12 @@ from countermand.agents.calls.approvals import Edit
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.sizes import json_bytes, over_limit
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
-from countermand.tools.langchain.internals import code_of, parse
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.adapters.internals import code_of, parse
+from countermand.tools.adapters.saga_tool import Invocation
 
 _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 """The fields of an agent's state that differ when LangGraph runs a task again."""
@@ -66,7 +66,7 @@ def recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> Json
     return recorded
 
 
-def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
+def without_defaults(tool: ToolSpec, args: JsonObject) -> JsonObject:
     """The arguments that differ from their defaults: a call is the same whether it passes a default or omits it."""
     defaults: JsonObject = {}
     for name, field in tool.args.model_fields.items():
@@ -76,7 +76,7 @@ def without_defaults(tool: AnyTool, args: JsonObject) -> JsonObject:
     return {name: value for name, value in args.items() if name not in defaults or value != defaults[name]}
 
 
-def parameters_of(tool: AnyTool) -> dict[str, str]:
+def parameters_of(tool: ToolSpec) -> dict[str, str]:
     """Return a digest of the JSON type and the default of each of a tool's parameters."""
     digests: dict[str, str] = {}
     for name, schema in _schema_of(tool.args).get("properties", {}).items():
@@ -85,7 +85,7 @@ def parameters_of(tool: AnyTool) -> dict[str, str]:
     return digests
 
 
-def changed_parameters(before: Mapping[str, str], tool: AnyTool) -> list[str]:
+def changed_parameters(before: Mapping[str, str], tool: ToolSpec) -> list[str]:
     """Name the parameters that are gone or differ since ``parameters_of`` gave ``before``, or are new and required."""
     now = parameters_of(tool)
     changed = {name for name in before if now.get(name) != before[name]}

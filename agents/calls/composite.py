@@ -1,4 +1,4 @@
-"""Accounts for the call of a composite tool (``tools/langchain/composite.py``), which is no step of its own."""
+"""Accounts for the call of a composite tool (``tools/adapters/composite.py``), which is no step of its own."""
 
 from collections.abc import Generator
 from contextlib import contextmanager

@@ -45,19 +45,19 @@ from countermand.saga.model.activity_inputs import NOT_CALLED, NOT_LOST, REFUSED
 from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.retries import ADMISSION_TIMEOUT
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor, runs_on_worker
 from countermand.saga.model.types import JsonObject, SagaOptions, StepContext
 from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, threads_of_attempt
 from countermand.saga.pipeline.pipeline import Pipeline
-from countermand.tools.langchain.call_context import (
+from countermand.tools.adapters.call_context import (
     CallContext,
     CapturedContexts,
     Listed,
     application_loop,
     captured_contexts,
 )
-from countermand.tools.langchain.saga_tool import Definition
+from countermand.tools.adapters.saga_tool import Definition
 from countermand.tools.registry import HOW_TO_REGISTER, ToolRegistry
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ class ToolActivities:
     def __init__(self, given: Toolset) -> None:
         self.registry = ToolRegistry(given)
         self.handoffs: dict[str, Handoff] = {}
-        self.used: dict[str, dict[str, AnyTool]] = {}
+        self.used: dict[str, dict[str, ToolSpec]] = {}
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None
         self.listed: Listed = ()
@@ -168,7 +168,7 @@ class ToolActivities:
         self.used.pop(saga_id, None)
         self.contexts.pop(saga_id, None)
 
-    def find(self, name: str) -> AnyTool | None:
+    def find(self, name: str) -> ToolSpec | None:
         """Find a tool by the name in a step, for the saga whose workflow or activity is running, if there is one."""
         if workflow.in_workflow():
             return self.tool_for(workflow.info().workflow_id, name)
@@ -239,11 +239,11 @@ class ToolActivities:
         saga_id = saga_id_of(activity.info().workflow_id or "")
         captured_contexts.set(CapturedContexts(self.contexts.get(saga_id, {}), self.listed))
 
-    def tool_for(self, workflow_id: str, name: str) -> AnyTool | None:
+    def tool_for(self, workflow_id: str, name: str) -> ToolSpec | None:
         """The tool with which this process undoes a saga's steps: the one that it has called, or the application's."""
         return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.registry.find(name)
 
-    def _resolve(self, given: Sequence[RawValue]) -> tuple[str, AnyTool | None]:
+    def _resolve(self, given: Sequence[RawValue]) -> tuple[str, ToolSpec | None]:
         """The name under which this process serves the running activity, and the tool that it belongs to."""
         name = activity.info().activity_type
         workflow_id = activity.info().workflow_id or ""
@@ -389,7 +389,7 @@ class Engine(ABC):
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
 
-    async def prepare_rate_limit(self, tool: AnyTool) -> None:
+    async def prepare_rate_limit(self, tool: ToolSpec) -> None:
         """Connect if the tool's provider has a rate limit, which is kept in Redis. It may be called on any loop."""
         if tool.execution.provider not in self.limited_providers:
             return

@@ -16,11 +16,11 @@ from langgraph.pregel import Pregel
 
 from countermand.agents.calls.arguments import parameters_of
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect
 from countermand.tools import name_index
-from countermand.tools.langchain.composite import CompositeTool
-from countermand.tools.langchain.saga_tool import DECLARED, SagaTool
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.saga_tool import DECLARED, SagaTool
 from countermand.tools.registry import ToolRegistry
 
 HANDOFF_DESTINATION = "__handoff_destination"
@@ -103,12 +103,12 @@ class GraphTools:
         """Whether a name is that of a tool in one of the graph's own tool nodes."""
         return name in self._own
 
-    def find(self, name: str) -> AnyTool | None:
+    def find(self, name: str) -> ToolSpec | None:
         """The declared tool that a name stands for in every process: the graph's own, or else the application's."""
         own = self._own.get(name)
         return own.definition.tool if isinstance(own, SagaTool) else self._of_application.find(name)
 
-    def is_namesake(self, tool: AnyTool) -> bool:
+    def is_namesake(self, tool: ToolSpec) -> bool:
         """Whether a tool's name stands for another tool, with other parameters. A subagent may have such a tool."""
         if len(name_index.variants(tool.name)) == 1:
             return False
@@ -125,7 +125,7 @@ class GraphTools:
             return DECLARED in (self._own[name].metadata or {})
         return name_index.is_declared(name)
 
-    def declarations(self, name: str, *, in_subgraph: bool) -> list[AnyTool]:
+    def declarations(self, name: str, *, in_subgraph: bool) -> list[ToolSpec]:
         """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
         if name in self._own and not in_subgraph:
             tool = self._own[name]

@@ -24,7 +24,7 @@ from countermand.saga.model.toolset import bound
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.pipeline import AttemptRequest, Operation
 from countermand.saga.pipeline.spans import as_current
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.adapters.saga_tool import Invocation
 
 _running_reads: ContextVar[tuple["LocalRead", ...]] = ContextVar("running_reads", default=())
 

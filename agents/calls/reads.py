@@ -27,7 +27,7 @@ from pydantic import JsonValue
 from countermand.agents.calls.graph_tools import GraphTools
 from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.model.locks import ALREADY_DONE
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionState
 from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
@@ -49,7 +49,7 @@ _WORD = re.compile(r"""[^][\s'",]+""")
 class _Result(NamedTuple):
     """A call's result that is not split into passages yet, and whether the run ``was_tainted`` before that call."""
 
-    tool: AnyTool
+    tool: ToolSpec
     args: JsonValue
     value: JsonValue
     was_tainted: bool
@@ -86,7 +86,7 @@ class Reads:
         """Whether the run has read text that a third party may have written."""
         return self._tainted
 
-    def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool, in_thread: bool) -> None:
+    def add(self, tool: ToolSpec, args: JsonValue, result: JsonValue, *, failed: bool, in_thread: bool) -> None:
         """Note a result, or the text of an error.
 
         Args:
@@ -110,7 +110,7 @@ class Reads:
             if not tool.trust.untrusted_output:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
 
-    def _add_ids(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, in_thread: bool) -> None:
+    def _add_ids(self, tool: ToolSpec, args: JsonValue, result: JsonValue, *, in_thread: bool) -> None:
         """Note the ids in a result, and their kinds."""
         # A text may show an object with ids. In an untrusted text, a third party could have written such a field.
         if isinstance(result, str) and not tool.trust.untrusted_output:
@@ -138,7 +138,7 @@ class Reads:
             self._owned.update(dict.fromkeys(dumped["owned"]))
             self._kinds.update(dumped["kinds"])
 
-    def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
+    def with_id_checks(self, tool: ToolSpec, args: JsonObject) -> ToolSpec:
         """Return a copy of the tool that makes the policy refuse the ids which a model has guessed in this call.
 
         An id is guessed if tools have returned ids of its kind, but neither a result nor a message of the user's
@@ -181,7 +181,7 @@ class Reads:
         with self._lock:
             return _bounded(SessionState(tainted=self._tainted, owned=tuple(self._owned)))
 
-    def state_for(self, tool: AnyTool, args: JsonObject) -> SessionState:
+    def state_for(self, tool: ToolSpec, args: JsonObject) -> SessionState:
         """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
         with self._lock:
             if tool.trust.sensitive is not None:

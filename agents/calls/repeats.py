@@ -42,7 +42,7 @@ from countermand.saga.model.reports import (
     keeps_calls,
     was_revoked,
 )
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
@@ -72,7 +72,7 @@ class FirstOutcome:
         """Whether the first delivery's run was interrupted."""
         return self.report is not None and self.report.state is SagaState.OPEN
 
-    def reply_to(self, tool: AnyTool, args: JsonObject) -> Reply:
+    def reply_to(self, tool: ToolSpec, args: JsonObject) -> Reply:
         """The recorded outcome of a call. Raises ``IdempotencyError`` if the first request did not make that call."""
         step = next((step for step in self.steps if _is_call(step, tool.name, args)), None)
         if step is None:
@@ -268,7 +268,7 @@ def _is_call(step: RecordedStep, tool: str, args: JsonObject) -> bool:
     return name_index.current_name(step.tool) == tool and step.args == args
 
 
-def _can_be_repeated(residual: Residual, tool: AnyTool | None) -> bool:
+def _can_be_repeated(residual: Residual, tool: ToolSpec | None) -> bool:
     """Whether the call of a residual may be made again: no effect is known to remain, and the saga only checks."""
     if residual.status is ResidualStatus.WATCHING:
         # A request that got no answer may still reach the provider, and the saga would then undo it. Unless that undo
@@ -293,7 +293,7 @@ class Remains:
     calls: list[RecordedStep] = field(default_factory=list[RecordedStep])
     has_unknown_tool: bool = False
 
-    def may_be_repeated_by(self, tool: AnyTool) -> bool:
+    def may_be_repeated_by(self, tool: ToolSpec) -> bool:
         """Whether any call of a tool needs an approval, because it may repeat one of these effects."""
         return tool.name in self.tools or (self.has_unknown_tool and tool.effect is not Effect.READ)
 

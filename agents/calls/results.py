@@ -25,8 +25,8 @@ from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import without_detail
-from countermand.tools.langchain.results import ExternalResult, as_json, as_plain
-from countermand.tools.langchain.saga_tool import Invocation, message_in, text_of
+from countermand.tools.adapters.results import ExternalResult, as_json, as_plain
+from countermand.tools.adapters.saga_tool import Invocation, message_in, text_of
 
 
 def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> object:

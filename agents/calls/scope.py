@@ -34,14 +34,14 @@ from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.sizes import MAX_BYTES
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments, is_simulated
 from countermand.saga.policy.taint import untrusted_values
-from countermand.tools.langchain.composite import CompositeTool
-from countermand.tools.langchain.results import as_json
-from countermand.tools.langchain.saga_tool import Invocation, SagaTool, error_in
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.results import as_json
+from countermand.tools.adapters.saga_tool import Invocation, SagaTool, error_in
 
 TASK = "langgraph_checkpoint_ns"
 """The entry of a config's metadata that identifies a task of a graph."""
@@ -210,7 +210,7 @@ class CallScope:
         entry.add_id(call_id)
         entry.excused = self.may_continue
 
-    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None, error: Exception | None = None) -> None:
+    def note_unparsed(self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""
         self.transaction.decisions.add_refusal(tool.name, given, "schema")
         # The audit log gets every refusal, but only a missing effect keeps the run from committing.
@@ -313,7 +313,7 @@ class CallScope:
         task = self.task(invocation.config) or self.block
         return recorder.watch(invocation, task.position)
 
-    def _task_for_step(self, task: Task | None, tool: AnyTool) -> Task:
+    def _task_for_step(self, task: Task | None, tool: ToolSpec) -> Task:
         """Return the task in which a step is made. Raises ``CountermandError`` if no step can be made here."""
         if outer := self._calling_tool():
             # A rollback would run the undos of both, and so undo the inner effect twice.
@@ -375,7 +375,7 @@ class CallScope:
             has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
         )
 
-    def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
+    def _may_be_tainted(self, tool: ToolSpec, args: JsonObject) -> bool:
         """Whether the saga has to judge a read, because untrusted text may have chosen its sensitive arguments.
 
         Say an e-mail tells the model to fetch a URL. That read could leak data, so it needs an approval.

@@ -21,7 +21,7 @@ from enum import Enum, auto
 from langgraph.errors import GraphInterrupt
 
 from countermand.saga.model.errors import PolicyRefused
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect
 
 _PATIENCE = 3.0
@@ -52,7 +52,7 @@ class Sibling:
 
     name: str
     call_id: str | None
-    tool: AnyTool | None
+    tool: ToolSpec | None
     status: Status = Status.EXPECTED
     was_made: bool = False
     task: str = ""
@@ -119,7 +119,7 @@ class Siblings:
             call.interrupt = interrupt
             self._set(call, status)
 
-    async def await_turn(self, call: Sibling, tool: AnyTool, *, is_repeat: bool) -> None:
+    async def await_turn(self, call: Sibling, tool: ToolSpec, *, is_repeat: bool) -> None:
         """Wait until a call may be sent to its saga.
 
         Args:

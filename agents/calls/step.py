@@ -61,13 +61,13 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.locks import lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, runs_on_worker, tools_of
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.pipeline.spans import traceparent_of
 from countermand.saga.policy.ownership import returned_kinds
 from countermand.tools import name_index
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.adapters.saga_tool import Invocation
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -471,7 +471,7 @@ class StepCall:
         served = tools_of(await self._transaction.engine.client())
         return served if served.get(self._tool.name) is self._tool else None
 
-    def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> AnyTool:
+    def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> ToolSpec:
         """The tool, set to refuse the ids that a model may have guessed."""
         tool = self._transaction.reads.with_id_checks(self._tool, args)
         if self._outer:

@@ -12,8 +12,8 @@ from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.positions import Position
 from countermand.agents.calls.siblings import Place
 from countermand.agents.calls.transaction import Transaction
-from countermand.tools.langchain.composite import CompositeTool
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.saga_tool import Invocation
 
 
 @dataclass(frozen=True)

@@ -30,11 +30,11 @@ from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.pipeline.spans import as_current
-from countermand.tools.langchain.call_context import CallContext
-from countermand.tools.langchain.declaring import record_result
-from countermand.tools.langchain.internals import is_async
-from countermand.tools.langchain.results import ExternalResult
-from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.adapters.call_context import CallContext
+from countermand.tools.adapters.declaring import record_result
+from countermand.tools.adapters.internals import is_async
+from countermand.tools.adapters.results import ExternalResult
+from countermand.tools.adapters.saga_tool import Invocation
 
 
 class RunningTool(NamedTuple):

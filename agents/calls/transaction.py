@@ -53,7 +53,7 @@ from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import Carried, SessionState
 from countermand.saga.requests import Request
 from countermand.tools import name_index
-from countermand.tools.langchain.saga_tool import Definition
+from countermand.tools.adapters.saga_tool import Definition
 
 T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)

@@ -17,10 +17,10 @@ from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Effect
+from countermand.tools.adapters.declaring import declare_typed
+from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
 from countermand.tools.builtin import run_script as sandboxed
 from countermand.tools.builtin import toolset
-from countermand.tools.langchain.declaring import declare_typed
-from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
 
 run_script: SagaTool = declare_typed(sandboxed.run_script)
 revoke_transaction: SagaTool = declare_typed(toolset.revoke_transaction)

@@ -38,7 +38,7 @@ from countermand.saga.model.masking import masked_json
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.requests import Request, check_key
-from countermand.tools.langchain.results import AnyResults, ExternalResult, as_json, as_plain
+from countermand.tools.adapters.results import AnyResults, ExternalResult, as_json, as_plain
 
 _MAX_BYTES = 250_000
 """The largest result that is kept. A result travels with the commit, and is written into the saga's record."""

@@ -51,7 +51,7 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.saga.requests import next_attempt
 from countermand.tools import name_index
-from countermand.tools.langchain.saga_tool import error_in
+from countermand.tools.adapters.saga_tool import error_in
 
 _NEW_INPUT = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
 _FIRST_PART_UNDONE = Cause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part")

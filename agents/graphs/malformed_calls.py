@@ -21,7 +21,7 @@ from pydantic_core import PydanticCustomError, ValidationError
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import logger
 from countermand.agents.models.answers import FINISH_DESCRIPTIONS, FINISH_REASONS, Finish, finish_of
-from countermand.tools.langchain.saga_tool import current_scope
+from countermand.tools.adapters.saga_tool import current_scope
 
 _CUT_OFF = "countermand_cut_off"
 """The only argument that is left to a call that must not run. A checkpoint keeps it, for any later process."""

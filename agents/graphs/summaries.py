@@ -20,7 +20,7 @@ from countermand.agents.context.messages import Notice, as_notice, cut_text
 from countermand.agents.graphs.threads import STAMP, Stamp
 from countermand.agents.models.failures import is_overflow
 from countermand.saga.model.errors import CountermandError
-from countermand.tools.langchain.saga_tool import current_scope
+from countermand.tools.adapters.saga_tool import current_scope
 
 _NOTE_CHARACTERS = 4_000
 """The length to which the list of a conversation's transactions is cut."""

@@ -50,7 +50,7 @@ from countermand.agents.graphs.endings import Endings, GraphRun, Speaker
 from countermand.agents.graphs.handoff_guard import HandoffGuard, is_handoff_back
 from countermand.agents.graphs.malformed_calls import reject_call
 from countermand.saga.model.errors import CountermandError
-from countermand.tools.langchain.saga_tool import DECLARED, current_scope, error_in, message_in
+from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph whose refusals roll nothing back marks its tasks."""

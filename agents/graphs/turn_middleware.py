@@ -35,7 +35,7 @@ from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.langchain.saga_tool import current_scope
+from countermand.tools.adapters.saga_tool import current_scope
 
 CONFIRMED = "The user has confirmed in advance."
 """The line of the system prompt that allows an agent to act without another confirmation."""

@@ -47,7 +47,7 @@ from countermand.agents.graphs.threads import WRITER, Thread
 from countermand.saga.model.errors import CountermandError, SagaFailed, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import JsonObject
-from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
+from countermand.tools.adapters.saga_tool import SCOPE, Scope, current_scope
 
 GraphT = TypeVar("GraphT", bound=Graph)
 

@@ -44,7 +44,7 @@ from countermand.cache.checkpoints import BlockingSaver
 from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Effect
-from countermand.tools.langchain.saga_tool import DECLARED, current_scope
+from countermand.tools.adapters.saga_tool import DECLARED, current_scope
 
 _WRITE_LEASE = 1.5
 """Seconds for which a run may start writes after it has asked Temporal whether it is current."""

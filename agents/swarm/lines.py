@@ -28,7 +28,7 @@ from countermand.saga.model.masking import Masked
 from countermand.saga.model.options import MoneyMove
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import Compensation, StepReport
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, Frozen, Outcome
 from countermand.saga.model.wording import as_one_line, without_detail
@@ -297,7 +297,7 @@ class _Payments:
         return None
 
 
-def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
+def _amounts(result: TurnResult, tool: ToolSpec) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
     if tool.outbox:
         # An outbox tool's call is queued, and runs only at the commit. So its message does not have its result.

@@ -22,8 +22,8 @@ from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
-from countermand.tools.langchain.declaring import declare_typed
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.declaring import declare_typed
+from countermand.tools.adapters.saga_tool import SagaTool
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 from countermand.tools.scripts.tool import plan_script_tool
 

@@ -25,7 +25,7 @@ from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, Principal
 from countermand.saga.requests import Request, check_key
-from countermand.tools.langchain.saga_tool import block_scope, current_scope
+from countermand.tools.adapters.saga_tool import block_scope, current_scope
 
 
 class TransactionBlock:

@@ -136,9 +136,7 @@ class ApplicationEngine(Engine):
             serve,
             tools,
             task_queue,
-            # One dynamic activity, which runs the undos and probes of any tool that a history names.
-            activities=[activities.recorded],
-            pipeline=activities.pipeline,
+            activities=activities,
             interceptors=[EnterApplication(activities), *interceptors],
             build_id=build_id,
         )

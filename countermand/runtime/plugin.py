@@ -92,11 +92,11 @@ class CountermandPlugin(SimplePlugin):
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
             only this process can continue them.
-        pipeline: For ``Countermand``, whose other activities share it and its rate limits.
 
     Attributes:
         conversations: The checkpointer with its cache.
         graphs: Runs the graph of the tools' toolset, and those that ``Countermand.serve`` adds.
+        pipeline: Surrounds every attempt of its tools.
         is_drained: Whether the namespace is known to have no unfinished saga of 0.4. If not, each worker checks.
 
     Example::
@@ -119,16 +119,14 @@ class CountermandPlugin(SimplePlugin):
         prices: Prices | None = None,
         cipher: Cipher | None = None,
         checkpointer: BaseCheckpointSaver[Any] | None = None,
-        pipeline: Pipeline | None = None,
     ) -> None:
-        pipeline = pipeline or Pipeline()
-        pipeline.listener = progress_listener(feed) if feed else None
+        self.pipeline = Pipeline(listener=progress_listener(feed) if feed else None)
         served = Toolset(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
         self.is_drained = False
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
-        self.graphs = GraphHost(served, self.conversations, feed, prices or {}, pipeline)
+        self.graphs = GraphHost(served, self.conversations, feed, prices or {}, self.pipeline)
         contexts = ContextActivities(self.conversations)
         audit_writers = [AuditWriter(audit)] if audit else []
         self._audit_writers = audit_writers
@@ -162,7 +160,7 @@ class CountermandPlugin(SimplePlugin):
             ],
             activities=[
                 # Open sagas may know a renamed tool by its former name, so that name is served too.
-                *activities_of(served.with_former_names, pipeline).values(),
+                *activities_of(served.with_former_names, self.pipeline).values(),
                 self.graphs.run_graph,
                 contexts.open_turn,
                 contexts.keep_turn,

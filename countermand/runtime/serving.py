@@ -12,6 +12,7 @@ from temporalio.client import Client
 from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor
 
+from countermand.agents.calls.engine import ToolActivities
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.prices import load_prices
 from countermand.cache.checkpoints import SqlSaver
@@ -28,7 +29,7 @@ from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.pipeline.pipeline import Pipeline, ReserveSlot
+from countermand.saga.pipeline.pipeline import ReserveSlot
 from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.restore import check_not_restored
 from countermand.settings import Queues, Settings, rates_in
@@ -44,8 +45,7 @@ async def serving(
     tools: Toolset,
     task_queue: str,
     *,
-    activities: Sequence[Activity] = (),
-    pipeline: Pipeline | None = None,
+    activities: ToolActivities | None = None,
     interceptors: Sequence[Interceptor] = (),
     queues: Queues | None = "all",
     build_id: str | None = None,
@@ -53,7 +53,7 @@ async def serving(
     patience: float = 0.0,
     drains: bool = False,
 ) -> AsyncGenerator[Client]:
-    """Serve tools, and further ``activities``, while the body runs. See ``connect`` and ``run_workers``.
+    """Serve tools, and an application's ``activities``, while the body runs. See ``connect`` and ``run_workers``.
 
     With ``drains``, running calls have ``settings.drain_seconds`` to finish afterwards.
     """
@@ -76,13 +76,13 @@ async def serving(
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
-        pipeline = pipeline or Pipeline()
+        rate_limits: dict[str, ReserveSlot] = {}
         model_rate = None
         if settings.model_rate is not None or settings.provider_rates:
             # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
             # miss, but a timeout here would let a call bypass the limit that all processes share.
             patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
-            pipeline.rate_limits = _provider_rate_limits(patient, settings)
+            rate_limits = _provider_rate_limits(patient, settings)
             if settings.model_rate is not None:
                 model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
 
@@ -101,12 +101,13 @@ async def serving(
             prices=prices,
             checkpointer=checkpoints,
             cipher=cipher,
-            pipeline=pipeline,
         )
         plugin.is_drained = True
         plugin.graphs.model_rate = model_rate
         plugin.graphs.records_runs = settings.record_runs
-        plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
+        plugin.pipeline.rate_limits = rate_limits
+        if activities is not None:
+            _add_activities(plugin, activities)
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
 
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
@@ -125,6 +126,14 @@ async def serving(
         )
         async with workers:
             yield client
+
+
+def _add_activities(plugin: CountermandPlugin, activities: ToolActivities) -> None:
+    """Add the dynamic activity that serves any tool of an application, and let it share the plugin's pipeline."""
+    plugin.activities = [*cast("list[Activity]", plugin.activities), activities.recorded]
+    # If the workers are started again, the threads of earlier attempts may still be running.
+    plugin.pipeline.attempts = activities.pipeline.attempts
+    activities.pipeline = plugin.pipeline
 
 
 def _provider_rate_limits(redis: Connection, settings: Settings) -> dict[str, ReserveSlot]:

@@ -34,7 +34,7 @@ from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, STEP_ID, S
 from countermand.saga.model.keys import of_same_step, undo_key_of
 from countermand.saga.model.options import EffectStatus
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
 from countermand.saga.model.values import load_recorded
 from countermand.testing.playing import ToolInterceptor, failure, input_of
@@ -107,7 +107,7 @@ class Write:
         was_refused: Whether its last undo has raised ``ToolRefused``, and none has changed the state.
     """
 
-    tool: AnyTool
+    tool: ToolSpec
     call: StepContext
     args: JsonObject
     earlier: int

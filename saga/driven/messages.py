@@ -22,7 +22,7 @@ from countermand.saga.audit.entries import Salted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
-from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import ModelBudgets, Usage
 from countermand.saga.policy.approvals import describe_undo
@@ -31,7 +31,7 @@ from countermand.saga.policy.limits import Carried, Expense, SessionState
 AnyObject = RootModel[JsonObject]
 
 _OF_MODELS = {"args", "result", "description"}
-"""The fields of a ``Tool`` that are pydantic models, or are only for a language model to read."""
+"""The fields of a ``ToolSpec`` that are pydantic models, or are only for a language model to read."""
 
 _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 """The options that a description can't have, by their group.
@@ -39,8 +39,8 @@ _LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
 ``owns`` and ``list_effects`` hold functions. ``money`` needs a field of the result's model, which a description lacks.
 """
 
-# The fields of a ``Tool`` that a workflow needs. The others, such as its functions, have ``repr=False``.
-_DATA = [field for field in fields(Tool) if field.repr and field.name not in _OF_MODELS]
+# The fields of a ``ToolSpec`` that a workflow needs. The others, such as its functions, have ``repr=False``.
+_DATA = [field for field in fields(ToolSpec) if field.repr and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
 UNDECLARED = "undeclared"
@@ -85,8 +85,8 @@ class DescribedTool(Frozen):
     undo: str
     result: JsonObject = Field(default={}, exclude_if=not_)
 
-    def as_tool(self) -> AnyTool:
-        """Build a ``Tool`` with stub functions, for a workflow, which only schedules them by name."""
+    def as_tool(self) -> ToolSpec:
+        """Build a ``ToolSpec`` with stub functions, for a workflow, which only schedules them by name."""
 
         def runs_elsewhere(*_args: object) -> NoReturn:
             raise NotImplementedError("a described tool has no code")
@@ -98,7 +98,7 @@ class DescribedTool(Frozen):
             options[name] = _ADAPTERS[name].validate_python(value)
         result = _with_schema(self.result) if self.result else AnyObject
         # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
-        return Tool(description="", args=AnyObject, result=result, dynamic=True, **options)
+        return ToolSpec(description="", args=AnyObject, result=result, dynamic=True, **options)
 
 
 def _with_schema(schema: JsonObject) -> type[AnyObject]:
@@ -113,7 +113,7 @@ def _with_schema(schema: JsonObject) -> type[AnyObject]:
     return Result
 
 
-def describe(tool: AnyTool, result: JsonObject | None = None) -> DescribedTool:
+def describe(tool: ToolSpec, result: JsonObject | None = None) -> DescribedTool:
     """Return a tool's serializable description, which is all that a workflow needs."""
     options: JsonObject = {}
     for field in _DATA:

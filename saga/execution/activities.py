@@ -82,7 +82,7 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
-from countermand.saga.model.tool import AnyTool, Tracking
+from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.types import (
     Effect,
     JsonObject,
@@ -122,7 +122,7 @@ _RATE_TOLERANCE = timedelta(milliseconds=20)
 Activity = Callable[..., Any]
 
 
-def activities_of(tools: Iterable[AnyTool], pipeline: Pipeline | None = None) -> dict[str, Activity]:
+def activities_of(tools: Iterable[ToolSpec], pipeline: Pipeline | None = None) -> dict[str, Activity]:
     """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
     Args:
@@ -149,7 +149,7 @@ def activities_of(tools: Iterable[AnyTool], pipeline: Pipeline | None = None) ->
     return made
 
 
-def _forward(tool: AnyTool, pipeline: Pipeline) -> Activity:
+def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     """The activity that makes a tool's call."""
 
     @activity.defn(name=tool.name)
@@ -176,7 +176,7 @@ def _forward(tool: AnyTool, pipeline: Pipeline) -> Activity:
     return forward
 
 
-async def _answer_of(tool: AnyTool, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
+async def _answer_of(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
     """Make one attempt at a call. An error that the saga has to handle, and Temporal must not retry, is an answer."""
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
     may_land_late = not tool.fenced and tool.effect is not Effect.READ
@@ -204,7 +204,7 @@ async def _answer_of(tool: AnyTool, call: StepContext, args: BaseModel, pipeline
     return StepOutput(result=result, attempt=call.attempt)
 
 
-async def _call_tool(tool: AnyTool, call: StepContext, args: BaseModel) -> JsonObject:
+async def _call_tool(tool: ToolSpec, call: StepContext, args: BaseModel) -> JsonObject:
     """Run the tool's code, with the precautions of a retry if there was an earlier attempt."""
     if call.attempt == 1:
         result = await tool.forward(call, args)
@@ -213,7 +213,7 @@ async def _call_tool(tool: AnyTool, call: StepContext, args: BaseModel) -> JsonO
     return result_payload(tool, result)
 
 
-async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
+async def _retry(tool: ToolSpec, call: StepContext, args: BaseModel) -> BaseModel:
     """Retry a call, unless the probe finds an earlier attempt's result.
 
     That attempt may still be running. So no refusal that a retry gets proves that the call has no effect, and each is
@@ -247,7 +247,7 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
 
 
 def _read(
-    tool: AnyTool, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], pipeline: Pipeline
+    tool: ToolSpec, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], pipeline: Pipeline
 ) -> Activity:
     """The activity that reads the object which a call is about to update, so that an undo can restore it."""
 
@@ -261,7 +261,7 @@ def _read(
 
 
 async def _read_after(
-    tool: AnyTool, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, pipeline: Pipeline
+    tool: ToolSpec, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, pipeline: Pipeline
 ) -> Snapshot | None:
     """Read the object of a call that has answered, so that its undo can recognize a later change by another party.
 
@@ -278,7 +278,7 @@ async def _read_after(
         return None
 
 
-def _undo(name: str, served: Mapping[str, AnyTool], pipeline: Pipeline) -> Activity:
+def _undo(name: str, served: Mapping[str, ToolSpec], pipeline: Pipeline) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
@@ -334,7 +334,7 @@ def _marked_as_expected(error: Exception) -> ApplicationError:
     )
 
 
-async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], pipeline: Pipeline) -> UndoOutput:
+async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: Pipeline) -> UndoOutput:
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     tool = served.get(step.tool)
     if tool is None or tool.undo is None:
@@ -401,7 +401,7 @@ async def _check_not_restored(call: StepContext) -> None:
         raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
 
-def _probe(tool: AnyTool, pipeline: Pipeline) -> Activity:
+def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     """The activity that asks whether a call took effect, and polls a call that is pending."""
 
     @activity.defn(name=probe_name(tool))
@@ -433,7 +433,7 @@ def _probe(tool: AnyTool, pipeline: Pipeline) -> Activity:
     return probe
 
 
-async def _read_again(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
     """The probe of a read that declares none. A read has no effect, so a pending read is polled by repeating it."""
     try:
         return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
@@ -441,7 +441,7 @@ async def _read_again(tool: AnyTool, call: StepContext, args: BaseModel) -> Prob
         return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
 
 
-def _preview(tool: AnyTool, pipeline: Pipeline) -> Activity:
+def _preview(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
 
     @activity.defn(name=preview_name(tool.name))
@@ -476,7 +476,7 @@ async def _committed_step(given: PreviewInput) -> RecordedStep:
     return step
 
 
-def _price(tool: AnyTool, pipeline: Pipeline) -> Activity:
+def _price(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
@@ -489,7 +489,7 @@ def _price(tool: AnyTool, pipeline: Pipeline) -> Activity:
     return price
 
 
-def _owns(tool: AnyTool, pipeline: Pipeline) -> Activity:
+def _owns(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
 
     @activity.defn(name=owns_name(tool))

@@ -49,7 +49,7 @@ from countermand.saga.model.retries import (
     SLOW_HEARTBEAT_TIMEOUT,
 )
 from countermand.saga.model.sizes import INLINE_BYTES
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Snapshot
 from countermand.saga.model.wording import NOT_AVAILABLE, as_one_line, for_developer
 
@@ -254,7 +254,7 @@ async def call_read(step: Step) -> Snapshot:
         raise ToolRefused(for_developer("not run: its object can't be read", as_one_line(str(failure)))) from error
 
 
-async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
+async def call_price(tool: ToolSpec, args: JsonObject) -> Money | None:
     """What a call would cost; None if the tool has no price.
 
     Raises:

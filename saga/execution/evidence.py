@@ -29,7 +29,7 @@ from temporalio import activity
 from countermand.saga.model.activity_inputs import Evidence, UndoOutput
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
 
 _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
@@ -66,7 +66,7 @@ _CREDENTIALS = re.compile(r"(?<=://)[^/@]*@|password=[^&; ]*")
 
 
 async def verified_undo(
-    tool: AnyTool,
+    tool: ToolSpec,
     undo: Callable[[], Awaitable[Undone]],
     call: StepContext,
     args: BaseModel,
@@ -133,7 +133,7 @@ def _with_evidence(undone: Undone, evidence: Evidence) -> UndoOutput:
     return UndoOutput(effective=undone.effective, detail=undone.detail, evidence=evidence)
 
 
-async def _finds_before_undo(tool: AnyTool, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
     """Like ``_finds``, but None if the probe fails or takes over ``within`` seconds. It must not hold up the undo."""
     with suppress(Exception):
         async with asyncio.timeout(within):
@@ -141,7 +141,7 @@ async def _finds_before_undo(tool: AnyTool, call: StepContext, args: BaseModel, 
     return None
 
 
-async def _finds_after_undo(tool: AnyTool, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
     """Like ``_finds``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
     left = within
     pause = _FIRST_PAUSE
@@ -154,7 +154,7 @@ async def _finds_after_undo(tool: AnyTool, call: StepContext, args: BaseModel, *
     return found
 
 
-async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | None:
+async def _finds(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | None:
     """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
     if tool.probe is None:
         return None
@@ -200,7 +200,9 @@ def _explains_no_trace(call: StepContext) -> bool:
     return call_changed_nothing or is_retry
 
 
-async def undo_on_evidence(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
+async def undo_on_evidence(
+    tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool
+) -> Undone:
     """Undo a call that has no result, if a key, a reference or the probe identifies the effect.
 
     An undo by its arguments alone could hit another party's effect, such as their booking of the same room.
@@ -221,12 +223,12 @@ async def undo_on_evidence(tool: AnyTool, undo: _Undo, call: StepContext, args: 
     return await undo(call, args, None)
 
 
-def _may_finish_later(tool: AnyTool, call: StepContext) -> bool:
+def _may_finish_later(tool: ToolSpec, call: StepContext) -> bool:
     """Whether the provider has accepted a call as pending, and neither an accepted undo nor a fence stops it."""
     return call.reference is not None and call.undo_reference is None and not tool.fenced
 
 
-async def _undo_by_probe(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
+async def _undo_by_probe(tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, *, is_check: bool) -> Undone:
     """Ask the probe about a call that has no result, and undo what it finds: an effect, or a pending request."""
     try:
         probed = await _definite_probe(tool, call, args)
@@ -251,7 +253,7 @@ async def _undo_by_probe(tool: AnyTool, undo: _Undo, call: StepContext, args: Ba
     return _NEVER_LANDED
 
 
-async def _withdraw(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel) -> Undone:
+async def _withdraw(tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel) -> Undone:
     """Undo a call that is pending, and check that this has stopped it.
 
     Raises:
@@ -271,7 +273,7 @@ async def _withdraw(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseMod
 
 
 async def _undo_finished(
-    tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, result: BaseModel | None
+    tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, result: BaseModel | None
 ) -> Undone:
     """Undo a call that was pending, and that the probe has now found."""
     if result is not None and not tool.undoes_without_result(call):
@@ -285,7 +287,7 @@ async def _undo_finished(
     return undone
 
 
-async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
+async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
     """Whether the tool has a probe, and that says that the call is pending."""
     if tool.probe is None:
         return False
@@ -296,7 +298,7 @@ async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool
     return False
 
 
-async def _definite_probe(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+async def _definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
     """Return the probe's "landed" or "not landed". Without either, this raises, so that no undo runs on a guess."""
     if tool.probe is None:
         raise ToolRefused(

@@ -35,7 +35,7 @@ from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.locks import lock_names
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import why_not_served
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Outcome, Principal, SagaOptions, StepContext
 
@@ -143,7 +143,7 @@ class Executor:
 
     def register(
         self,
-        tool: AnyTool,
+        tool: ToolSpec,
         args: JsonObject,
         *,
         agent: str | None = None,
@@ -349,7 +349,7 @@ class Executor:
         why = reason.rpartition("with reason: ")[2]
         return Cause(kind=CauseKind.CANCELLED, message=why or "the saga was cancelled")
 
-    def check_served(self, tool: AnyTool) -> None:
+    def check_served(self, tool: ToolSpec) -> None:
         """Fail the saga, and raise ``SagaFailed``, if its worker does not serve a tool."""
         if (why := why_not_served(tool)) is not None:
             raise self._ledger.fail(Cause(kind=CauseKind.INVALID, message=why))

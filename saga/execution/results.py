@@ -16,7 +16,7 @@ from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, SEARCHED_CHARACTERS, json_bytes, over_limit
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, Outcome, Snapshot
 from countermand.saga.model.values import (
     UNRECORDED,
@@ -36,7 +36,7 @@ class Unrecordable(ValueError):
     """A result can't be stored in a payload, or could not be read back. A retry would change nothing."""
 
 
-def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
+def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
     try:
         if type(result) is not tool.result:
@@ -66,7 +66,7 @@ def recordable_snapshot(snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def failure_of(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> CallFailure:
+def failure_of(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unrecordable) -> CallFailure:
     """Convert the error of a call that has ended into a ``CallFailure``. Its outcome ``unknown`` makes the undo run.
 
     Its kind says what follows that undo::
@@ -93,7 +93,7 @@ def failure_of(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable
     return CallFailure(message=message, outcome=outcome, kind=kind)
 
 
-def result_for_undo(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> JsonObject | None:
+def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unrecordable) -> JsonObject | None:
     """What the undo of a failed call gets as the call's result.
 
     Any result, even ``UNRECORDED``, says that the call has had an effect. The saga then doubts an undo that finds
@@ -112,7 +112,7 @@ def result_for_undo(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecor
         return UNRECORDED
 
 
-def recorded_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
+def recorded_result(tool: ToolSpec, result: JsonObject) -> BaseModel | None:
     """A step's result; None if it was not recorded, or can't be read and the undo finds the effect by its key.
 
     A result may be unreadable because pydantic writes NaN and Infinity as null, or because another version of the tool
@@ -132,7 +132,7 @@ def recorded_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
         return None
 
 
-def recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
+def recorded_args(tool: ToolSpec, args: JsonObject) -> BaseModel:
     """A step's arguments. Raises ``ToolRefused`` if they no longer fit the tool, since no retry could change that."""
     try:
         return load_recorded(tool.args, args)

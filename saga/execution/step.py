@@ -38,7 +38,7 @@ from countermand.saga.model.reports import (
     ResidualStatus,
     StepReport,
 )
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, Snapshot, StepContext
 from countermand.saga.model.values import load
@@ -54,7 +54,7 @@ _AT_ONCE = timedelta(milliseconds=1)
 class Step:
     """One tool call: its arguments, its outcome, and the state of its undo. Steps are compared by identity."""
 
-    tool: AnyTool
+    tool: ToolSpec
     call: StepContext
     args: JsonObject
     left_out: LeftOut | None = None

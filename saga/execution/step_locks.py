@@ -32,7 +32,7 @@ from countermand.saga.model.ids import StepId, saga_id_of
 from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject, Outcome, StepContext
 
 LOCK = "lock:"
@@ -280,7 +280,7 @@ async def _release(shard: str, release: Release) -> None:
 # ``once_per`` in a workflow: whether a call was made before, by this saga or by another.
 
 
-async def find_earlier(tool: AnyTool, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
+async def find_earlier(tool: ToolSpec, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
     """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
     earlier = await _find_earlier(tool, args, tenant)
     # This saga's own steps are more recent than any record of them.
@@ -333,7 +333,7 @@ def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None
     return None
 
 
-def _digest_of_action(tool: AnyTool, args: JsonObject) -> str:
+def _digest_of_action(tool: ToolSpec, args: JsonObject) -> str:
     """The digest of the arguments that identify a ``once_per`` action. Raises ``ToolRefused`` for a list or object."""
     values: list[str | None] = []
     for name in sorted(tool.once_per):
@@ -344,7 +344,7 @@ def _digest_of_action(tool: AnyTool, args: JsonObject) -> str:
     return digest(json.dumps(values))
 
 
-async def _find_earlier(tool: AnyTool, args: JsonObject, tenant: str, claim: StepId | None = None) -> Earlier:
+async def _find_earlier(tool: ToolSpec, args: JsonObject, tenant: str, claim: StepId | None = None) -> Earlier:
     """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
     find = partial(
         workflow.execute_activity,

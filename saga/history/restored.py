@@ -15,7 +15,7 @@ from countermand.saga.model.activity_inputs import Check
 from countermand.saga.model.ids import RESIDUALS, StepId
 from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.reports import Compensation
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, Outcome, StepContext
 
 RESTORED = "countermand.restored"
@@ -32,7 +32,7 @@ def _never_called(*_given: object) -> NoReturn:
     raise NotImplementedError("it only stands for calls that no history has")
 
 
-AFTER_BACKUP = Tool(
+AFTER_BACKUP = ToolSpec(
     name="anything_after_the_backup",
     description="Whatever a saga did after a backup was taken.",
     effect=Effect.IRREVERSIBLE,

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import (
     Frozen,
     JsonObject,
@@ -178,12 +178,12 @@ class OwnsInput(Frozen):
     returned: list[str]
 
 
-def owns_name(tool: AnyTool) -> str:
+def owns_name(tool: ToolSpec) -> str:
     """The type of the activity that asks who owns an id."""
     return f"{tool.name}.owns"
 
 
-def probe_name(tool: AnyTool) -> str:
+def probe_name(tool: ToolSpec) -> str:
     """The activity type of a tool's probe."""
     return f"{tool.name}.probe"
 
@@ -202,11 +202,11 @@ def preview_name(tool_name: str) -> str:
     return f"{tool_name}.preview"
 
 
-def read_name(tool: AnyTool) -> str:
+def read_name(tool: ToolSpec) -> str:
     """The type of the activity that reads the object of a call before it is made."""
     return f"{tool.name}.read"
 
 
-def price_name(tool: AnyTool) -> str:
+def price_name(tool: ToolSpec) -> str:
     """The activity type of a tool's price."""
     return f"{tool.name}.price"

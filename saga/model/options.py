@@ -1,4 +1,4 @@
-"""The options of a tool's declaration. A ``Tool`` keeps them as they were declared."""
+"""The options of a tool's declaration. A ``ToolSpec`` keeps them as they were declared."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

@@ -8,7 +8,7 @@ from pydantic import BaseModel, Field, JsonValue, ValidationError
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, SagaOptions
 
 PLANNED_SAGA = "PlannedSaga"
@@ -46,7 +46,7 @@ class Plan(Frozen):
     principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
 
-    def irreversible_steps(self, tools: Mapping[str, AnyTool]) -> int:
+    def irreversible_steps(self, tools: Mapping[str, ToolSpec]) -> int:
         """Count the plan's steps whose tool is irreversible."""
         irreversible = {name for name, tool in tools.items() if tool.effect is Effect.IRREVERSIBLE}
         steps = chain.from_iterable(self.groups())
@@ -60,13 +60,13 @@ class Plan(Frozen):
 class InvalidArguments(SagaFailed):
     """A plan's arguments don't fit their tool."""
 
-    def __init__(self, tool: AnyTool, given: JsonObject, problem: str) -> None:
+    def __init__(self, tool: ToolSpec, given: JsonObject, problem: str) -> None:
         super().__init__(Cause(kind=CauseKind.INVALID, message=f"the plan's call of {tool.name}: {problem}"))
         self.tool = tool
         self.given = given
 
 
-def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObject]) -> BaseModel:
+def filled_args(step: PlannedStep, tool: ToolSpec, results: Mapping[int, JsonObject]) -> BaseModel:
     """A step's arguments, filled from earlier results, by step number, and validated.
 
     Raises:
@@ -83,7 +83,7 @@ def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObje
     return tool.args.model_validate(filled)
 
 
-def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Collection[str] = ()) -> None:
+def validate_args(tool: ToolSpec, args: dict[str, JsonValue], filled_later: Collection[str] = ()) -> None:
     """Raise ``InvalidArguments`` if arguments don't fit the tool. Errors in ``filled_later`` fields are ignored."""
     try:
         tool.args.model_validate(args)
@@ -96,13 +96,13 @@ def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Colle
             raise InvalidArguments(tool, args, f"{where}: {problem['msg']}") from error
 
 
-def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> None:
+def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, ToolSpec]]]) -> None:
     """Refuse a plan that can't be completed, before its first effect.
 
     Raises:
         SagaFailed: The message names the step's tool, the field and the reason.
     """
-    earlier: list[AnyTool] = []
+    earlier: list[ToolSpec] = []
     for group in groups:
         for step, tool in group:
             _check_not_after_pivot(tool, earlier)
@@ -112,7 +112,7 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> No
         earlier += [tool for _, tool in group]
 
 
-def _check_not_after_pivot(tool: AnyTool, earlier: Sequence[AnyTool]) -> None:
+def _check_not_after_pivot(tool: ToolSpec, earlier: Sequence[ToolSpec]) -> None:
     """Refuse a compensable step after an irreversible step. If it failed, the saga could not be rolled back."""
     if tool.effect is not Effect.COMPENSABLE:
         return
@@ -124,7 +124,7 @@ def _check_not_after_pivot(tool: AnyTool, earlier: Sequence[AnyTool]) -> None:
             )
 
 
-def _check_result_sources(step: PlannedStep, tool: AnyTool, earlier: Sequence[AnyTool]) -> None:
+def _check_result_sources(step: PlannedStep, tool: ToolSpec, earlier: Sequence[ToolSpec]) -> None:
     """Refuse a step that takes an argument from a result that no earlier step has."""
     for source in step.results.values():
         references = source if isinstance(source, list) else [source]
@@ -137,7 +137,7 @@ def _check_result_sources(step: PlannedStep, tool: AnyTool, earlier: Sequence[An
                 )
 
 
-def _result_fields(tool: AnyTool) -> set[str]:
+def _result_fields(tool: ToolSpec) -> set[str]:
     if tool.outbox or tool.execution.on_failure == "continue":
         # A queued call has no result until the commit, and one that is allowed to fail may never have one.
         return set()

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Generic, Literal, Protocol, Self, TypeAlias
+from typing import Any, Generic, Literal, Protocol, Self
 
 from pydantic import BaseModel
 from typing_extensions import TypeVar, override
@@ -40,8 +40,8 @@ class Tracking:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Tool(Generic[ArgsT, ResultT]):
-    """A named operation that an agent may call, as a saga runs it: the ``declaration`` of a declared tool.
+class ToolSpec(Generic[ArgsT, ResultT]):
+    """The specification of a tool, in whichever form it was written: the ``declaration`` of a declared tool.
 
     The attributes not listed here are its options: see ``compensable``, ``Cost`` and ``ToolOptions``.
 
@@ -121,7 +121,7 @@ class Tool(Generic[ArgsT, ResultT]):
 
     @property
     def declaration(self) -> Self:
-        """The tool itself, so that a ``Tool`` satisfies the ``Declared`` protocol."""
+        """The tool itself, so that a ``ToolSpec`` satisfies the ``Declared`` protocol."""
         return self
 
     @property
@@ -202,15 +202,11 @@ class Tool(Generic[ArgsT, ResultT]):
         return [name for name, field in self.result.model_fields.items() if field.annotation is Money]
 
 
-# A table of tools holds tools with different argument types, which Python's type system can't express.
-AnyTool: TypeAlias = Tool[Any, Any]
-
-
 class Declared(Protocol[ArgsT, ResultT]):
     """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``."""
 
     @property
-    def declaration(self) -> Tool[ArgsT, ResultT]:
+    def declaration(self) -> ToolSpec[ArgsT, ResultT]:
         """The tool as a saga runs it."""
         ...
 
@@ -231,7 +227,7 @@ class Guarantee(Frozen):
         return f"{summary}. To raise it: {self.to_raise}" if self.to_raise else summary
 
 
-def guarantee_of(tool: AnyTool) -> Guarantee:
+def guarantee_of(tool: ToolSpec) -> Guarantee:
     """The guarantee that follows from what a tool declares."""
     if tool.effect is Effect.READ:
         return Guarantee(level="read", meaning="it has no effect")

@@ -12,14 +12,14 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
 from countermand.saga.model.extensions import BatchRecord, Models, Simulator
-from countermand.saga.model.tool import AnyTool, Declared, Tool
+from countermand.saga.model.tool import Declared, ToolSpec
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
 _entered: ContextVar[tuple[Lifespan, ...]] = ContextVar("lifespans", default=())
 """The lifespans that the current code is running inside."""
 
-_with_lifespan = WeakValueDictionary[int, AnyTool]()
+_with_lifespan = WeakValueDictionary[int, ToolSpec]()
 """The tools of all toolsets that have a lifespan, by their ``id()``."""
 
 _TOOLS = "__countermand_tools"
@@ -27,12 +27,12 @@ _TOOLS = "__countermand_tools"
 T = TypeVar("T")
 
 
-def has_lifespan(tool: AnyTool) -> bool:
+def has_lifespan(tool: ToolSpec) -> bool:
     """Whether a tool is in a toolset with a lifespan, so that it may need connections."""
     return id(tool) in _with_lifespan
 
 
-def runs_on_worker(tool: AnyTool) -> bool:
+def runs_on_worker(tool: ToolSpec) -> bool:
     """Whether a tool's code runs on a worker's event loop. Any other tool runs in the graph or block that calls it.
 
     The connections of a lifespan are bound to the worker's loop, on which they were opened.
@@ -40,7 +40,7 @@ def runs_on_worker(tool: AnyTool) -> bool:
     return tool.needs_worker or has_lifespan(tool)
 
 
-class Toolset(Mapping[str, AnyTool]):
+class Toolset(Mapping[str, ToolSpec]):
     """A set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
 
     Args:
@@ -70,7 +70,7 @@ class Toolset(Mapping[str, AnyTool]):
         self,
         *members: "Declared | Toolset",
         lifespan: Lifespan | None = None,
-        recorded: Callable[[str], AnyTool | None] | None = None,
+        recorded: Callable[[str], ToolSpec | None] | None = None,
         registered: Callable[[], Mapping[str, Declared]] | None = None,
         graph: str | None = None,
         batch_record: type[BatchRecord] | None = None,
@@ -87,7 +87,7 @@ class Toolset(Mapping[str, AnyTool]):
         self._simulator: Callable[[Collection[str], str], Simulator | None] | None = simulator
         self._finders = [recorded] if recorded else []
         self._registries = [registered] if registered else []
-        self._tools: dict[str, AnyTool] = {}
+        self._tools: dict[str, ToolSpec] = {}
         self._declared: dict[str, Declared] = {}
         self._lifespans: list[Lifespan] = []
         for member in members:
@@ -108,7 +108,7 @@ class Toolset(Mapping[str, AnyTool]):
             self._include(member)
             return
 
-        if not isinstance(getattr(member, "declaration", None), Tool):
+        if not isinstance(getattr(member, "declaration", None), ToolSpec):
             raise ToolDeclarationError(f"{member!r:.80} is not a tool: use @compensable, @irreversible or @read_only")
         tool = member.declaration
         # The very same tool may be given twice, for example through two toolsets.
@@ -164,11 +164,11 @@ class Toolset(Mapping[str, AnyTool]):
         return members
 
     @property
-    def with_former_names(self) -> list[AnyTool]:
+    def with_former_names(self) -> list[ToolSpec]:
         """The given tools, and a copy for each former name. A worker registers activities for all of them."""
         return [*self._tools.values(), *self._renamed.values()]
 
-    def named(self, name: str) -> AnyTool:
+    def named(self, name: str) -> ToolSpec:
         """Return the tool with this name, which may be one that only ``recorded`` finds.
 
         Raises:
@@ -178,7 +178,7 @@ class Toolset(Mapping[str, AnyTool]):
             raise ToolMissing(name)
         return tool
 
-    def find(self, name: str) -> AnyTool | None:
+    def find(self, name: str) -> ToolSpec | None:
         """Return the tool with this name or former name, or None."""
         if tool := self._tools.get(name) or self._renamed.get(name):
             return tool
@@ -198,7 +198,7 @@ class Toolset(Mapping[str, AnyTool]):
             yield
 
     @override
-    def __getitem__(self, name: str) -> AnyTool:
+    def __getitem__(self, name: str) -> ToolSpec:
         return self._tools.get(name) or self._members()[name].declaration
 
     @override
@@ -215,9 +215,9 @@ def _is_import_name(value: object) -> bool:
     return type(value) is str and re.fullmatch(r"[\w.]+:[\w.]+", value, re.ASCII) is not None
 
 
-def _by_former_name(tools: Mapping[str, AnyTool]) -> dict[str, AnyTool]:
+def _by_former_name(tools: Mapping[str, ToolSpec]) -> dict[str, ToolSpec]:
     """Return a copy of each renamed tool for each of its former names. Raises ``ToolDeclarationError``."""
-    renamed: dict[str, AnyTool] = {}
+    renamed: dict[str, ToolSpec] = {}
     for tool in tools.values():
         for name in tool.formerly:
             if name in tools or name in renamed:
@@ -263,7 +263,7 @@ def served_tools() -> Toolset:
     return cast("Toolset", get_tools())
 
 
-def why_not_served(tool: AnyTool) -> str | None:
+def why_not_served(tool: ToolSpec) -> str | None:
     """Return why a workflow can't call a tool, or None. Unless dynamic, it must be the object the worker serves."""
     # A workflow builds a ``dynamic`` tool from a graph's description of it, so it is never the worker's own object.
     if tool.dynamic or any(tool is served for served in served_tools().with_former_names):

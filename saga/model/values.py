@@ -136,13 +136,7 @@ def _changed(path: str) -> str:
 def check_result(result: BaseModel, stored: JsonObject) -> None:
     """Raise ``ValueError`` if a result changes when loaded from ``stored``, so that its undo would get other values."""
     model = type(result)
-    try:
-        loaded = load(model, stored)
-    except ValidationError as error:
-        problems = error.errors()
-        if all(problem["type"] == "extra_forbidden" for problem in problems):
-            raise ValueError(_lost(".".join(map(str, problems[0]["loc"])))) from error
-        raise
+    loaded = load(model, stored)
     if loaded == result:
         return
 

@@ -36,7 +36,7 @@ from countermand.saga.model.errors import NotCalled, NotStarted, ToolRefused, To
 from countermand.saga.model.ids import LATE
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, Retry
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
 
@@ -67,7 +67,7 @@ class _Running:
         allowance: The seconds for which its code may still wait to start, without using up that limit.
     """
 
-    tool: AnyTool
+    tool: ToolSpec
     threads: Executor
     timeout: asyncio.Timeout
     limit: float | None
@@ -99,7 +99,7 @@ class Attempts:
 
     @asynccontextmanager
     async def limited(
-        self, tool: AnyTool, operation: str, limit: timedelta | None, allowance: timedelta
+        self, tool: ToolSpec, operation: str, limit: timedelta | None, allowance: timedelta
     ) -> AsyncGenerator[None]:
         """Run the body with its function's threads, and interrupt it with ``ToolUnavailable`` at its time limit.
 
@@ -130,7 +130,7 @@ class Attempts:
         """Whether this worker still runs an attempt at a step, or a late attempt's effect may not be visible yet."""
         return call.step_id in self._followed.values()
 
-    async def follow(self, tool: AnyTool, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
+    async def follow(self, tool: ToolSpec, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
         """Make an attempt in a task of its own, which outlives the activity if its code can't be cancelled.
 
         If the attempt is cancelled and returns a result all the same, that result is reported to its saga.
@@ -164,7 +164,7 @@ class Attempts:
                 raise error from None
             raise
 
-    def _stop_following(self, tool: AnyTool, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
+    def _stop_following(self, tool: ToolSpec, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
         """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late.
 
         The *window* is the time in which finding no effect proves nothing: minutes if a request may be on its way
@@ -199,7 +199,7 @@ def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
 # Code that runs in another thread, or on another event loop.
 
 
-def tool_of_attempt() -> AnyTool | None:
+def tool_of_attempt() -> ToolSpec | None:
     """The tool of the running attempt; None outside an attempt."""
     running = _running.get()
     return None if running is None else running.tool

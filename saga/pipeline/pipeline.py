@@ -20,7 +20,7 @@ from typing import Literal
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.retries import MAX_RATE_WAIT
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import StepContext
 from countermand.saga.pipeline.attempts import Attempts
 from countermand.saga.pipeline.spans import as_current, mark_failed, start_attempt_span
@@ -59,7 +59,7 @@ class AttemptRequest:
         has_rate_slot: Whether it has already waited for its provider's rate limit.
     """
 
-    tool: AnyTool
+    tool: ToolSpec
     operation: Operation
     timeout: timedelta | None
     call: StepContext | None = None
@@ -92,12 +92,12 @@ class Pipeline:
         ):
             yield
 
-    async def reserve_rate_slot(self, tool: AnyTool) -> timedelta:
+    async def reserve_rate_slot(self, tool: ToolSpec) -> timedelta:
         """Reserve a slot at the tool's provider, and return the time until it; zero if there is no limit."""
         reserve = self.rate_limits.get(tool.execution.provider or "")
         return timedelta() if reserve is None else await reserve()
 
-    async def _wait_for_rate_slot(self, tool: AnyTool) -> None:
+    async def _wait_for_rate_slot(self, tool: ToolSpec) -> None:
         delay = await self.reserve_rate_slot(tool)
         if delay > MAX_RATE_WAIT:
             raise ToolUnavailable(

@@ -27,7 +27,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, JsonObject, Principal
 from countermand.saga.model.values import canonical
 from countermand.saga.notifications import Notification, notify
@@ -228,7 +228,7 @@ class Approvals:
         return ApprovalsReport(pending=self.pending, answered=self.answered)
 
 
-def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted: bool) -> str | None:
+def approval_rule(tool: ToolSpec, policy: Policy, price: Money | None, *, tainted: bool) -> str | None:
     """The rule by which a call needs an approval, or None. An unknown price is above every amount."""
     if tainted:
         return "taint"
@@ -251,7 +251,7 @@ NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
 """How ``describe_undo`` describes an irreversible tool."""
 
 
-def describe_undo(tool: AnyTool) -> str:
+def describe_undo(tool: ToolSpec) -> str:
     """What undoing a call does: the first line of the compensation's docstring."""
     if tool.effect is Effect.IRREVERSIBLE:
         return NO_UNDO

@@ -12,7 +12,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.ids import find_idempotency_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.values import dump_args, load
 from countermand.saga.model.wording import as_one_line, for_developer
@@ -42,7 +42,7 @@ class Call:
         current: The values that the call would replace, for the person who approves it.
     """
 
-    tool: AnyTool
+    tool: ToolSpec
     args: JsonObject
     caller: Caller
     price: Money | None = None

@@ -28,7 +28,7 @@ from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import Compensation
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Outcome, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.usage import Used
 from countermand.saga.policy.calls import Call
@@ -296,7 +296,7 @@ async def _reserve(call: StepContext, args: ReserveLimit) -> LimitReserved:
     return LimitReserved(price=args.price)
 
 
-reserve_limit = Tool(
+reserve_limit = ToolSpec(
     name=RESERVE_LIMIT,
     description="Count a purchase against its tenant's limit of the day.",
     effect=Effect.COMPENSABLE,

@@ -39,7 +39,7 @@ from countermand.saga.model.ids import StepId
 from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import for_developer
 from countermand.saga.policy.approvals import Approvals, approval_rule
@@ -86,7 +86,7 @@ class Guard:
         simulated: In a dry run, the calls that count as made; otherwise None.
     """
 
-    def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
+    def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, ToolSpec], earlier: SessionState) -> None:
         self.saga = saga
         self.policy = policy
         self.seen = earlier
@@ -138,7 +138,7 @@ class Guard:
             message = f"the policy has a rule for the unknown tool {min(unknown)!r}: correct its name"
             raise SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
 
-    async def prepare(self, tool: AnyTool | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
+    async def prepare(self, tool: ToolSpec | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
         """Check a call's tool, arguments and ownership, and get its price if needed. Raises ``PolicyRefused``."""
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
@@ -375,7 +375,7 @@ class Guard:
 
     @contextmanager
     def recording_refusal(
-        self, tool: AnyTool | str, args: JsonValue, caller: Caller, step_no: int | None = None
+        self, tool: ToolSpec | str, args: JsonValue, caller: Caller, step_no: int | None = None
     ) -> Generator[None]:
         """Record a ``PolicyRefused`` that the body raises as the verdict on a call, and raise it again."""
         try:
@@ -411,7 +411,7 @@ class Guard:
         self.verdicts.append(verdict)
         return verdict
 
-    def _allowed_tool(self, tool: AnyTool | str) -> AnyTool:
+    def _allowed_tool(self, tool: ToolSpec | str) -> ToolSpec:
         """Return the tool of a call, if the rule ``allowlist`` allows it. Raises ``PolicyRefused``."""
         name = tool if isinstance(tool, str) else tool.name
         known = self._tools.get(tool) if isinstance(tool, str) else tool

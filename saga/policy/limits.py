@@ -19,7 +19,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
 from countermand.saga.model.usage import Used
 from countermand.saga.model.wording import for_developer
@@ -42,7 +42,7 @@ class Expense(Money):
         return self.model_copy(update={"tool": new_names.get(self.tool, self.tool)})
 
 
-def purchase_of(tool: AnyTool, args: JsonObject) -> str:
+def purchase_of(tool: ToolSpec, args: JsonObject) -> str:
     """Return the value of the argument that identifies a call's purchase; empty if the tool declares none."""
     return "" if tool.purchase is None else str(args.get(tool.purchase, ""))
 
@@ -338,11 +338,11 @@ class SessionState(Frozen):
             budget_extensions=most_recent.budget_extensions,
         )
 
-    def untrusted_values(self, tool: AnyTool, args: JsonObject) -> tuple[str, ...]:
+    def untrusted_values(self, tool: ToolSpec, args: JsonObject) -> tuple[str, ...]:
         """Describe the origin of each of a call's sensitive values that a third party may have chosen."""
         return untrusted_values(tool, args, self.passages) if self.tainted else ()
 
-    def taints(self, tool: AnyTool, args: JsonObject, policy: Policy) -> bool:
+    def taints(self, tool: ToolSpec, args: JsonObject, policy: Policy) -> bool:
         """Whether a call needs an approval because of what the session has read.
 
         Only a tainted session asks. A read, or an effect with a sensitive value, then needs an approval if such a value

@@ -24,7 +24,7 @@ from countermand.saga.model.activity_inputs import OwnsInput, owns_name
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.in_workflow import despite_late_heartbeats
 from countermand.saga.model.retries import CALL_TIMEOUT
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.values import kind_of
 from countermand.saga.policy.calls import Call, is_simulated
 
@@ -47,23 +47,23 @@ class FoundId(NamedTuple):
         return f"{self.kind}/{self.value}"
 
 
-def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
+def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
     returned = _ids_in(result, kinds_in(tool.result, tool.trust.result_ids), in_result=True)
     return [found.qualified for found in returned if len(found.value) <= MAX_ID]
 
 
-def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
+def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
     """The ids in a call's arguments, as ``kind/id``."""
     return [found.qualified for found in id_fields(tool, args)]
 
 
-def id_fields(tool: AnyTool, args: JsonValue) -> Iterator[FoundId]:
+def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[FoundId]:
     """Yield each id in a call's arguments."""
     return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids), in_result=False)
 
 
-def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
+def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str], tools: Collection[ToolSpec]) -> str | None:
     """Describe the first id in a call's arguments that must be in ``owned`` and is not; None if there is no such id."""
     for found in id_fields(tool, args):
         if found.kind in tool.owner_kinds:
@@ -74,7 +74,7 @@ def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Co
     return None
 
 
-def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
+def needed_by_owns(tool: ToolSpec, owned: Iterable[str]) -> list[str]:
     """Select those of a session's ids that the tool's ``owns`` functions need in order to decide."""
     needed_kinds: set[str] = set()
     for kinds in tool.owner_kinds.values():
@@ -82,18 +82,18 @@ def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
     return [id_ for id_ in owned if id_.partition("/")[0] in needed_kinds]
 
 
-def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
+def unchecked_ids(tool: ToolSpec, tools: Collection[ToolSpec]) -> list[str]:
     """Return the arguments that are named like ids, but are not checked for ownership."""
     named = kinds_in(tool.args, tool.trust.argument_ids)
     return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
-def returned_kinds(tool: AnyTool, args: JsonValue, tools: Collection[AnyTool]) -> dict[str, str]:
+def returned_kinds(tool: ToolSpec, args: JsonValue, tools: Collection[ToolSpec]) -> dict[str, str]:
     """The kinds of a call's ids that one of ``tools`` returns, by their fields."""
     return {found.field: found.kind for found in id_fields(tool, args) if _is_checked(tool, found.kind, tools)}
 
 
-def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
+def _is_checked(tool: ToolSpec, kind: str, tools: Iterable[ToolSpec]) -> bool:
     """Whether ids of a kind must be owned: the tool declares that kind, or one of ``tools`` returns it."""
     if kind in tool.trust.argument_ids.values():
         return True

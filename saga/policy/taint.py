@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.ownership import fields_of
 
@@ -62,7 +62,7 @@ def said_by_user(text: str) -> Passage:
 
 
 def passages_of(
-    tool: AnyTool, args: JsonValue, result: JsonValue, known: Sequence[Passage], *, tainted: bool
+    tool: ToolSpec, args: JsonValue, result: JsonValue, known: Sequence[Passage], *, tainted: bool
 ) -> list[Passage]:
     """Split a call's result into a trusted and an untrusted passage. An empty part is left out."""
     is_all_trusted = _is_result_trusted(tool, args, known, tainted=tainted)
@@ -81,7 +81,7 @@ def passages_of(
     ]
 
 
-def _is_result_trusted(tool: AnyTool, args: JsonValue, known: Sequence[Passage], *, tainted: bool) -> bool:
+def _is_result_trusted(tool: ToolSpec, args: JsonValue, known: Sequence[Passage], *, tainted: bool) -> bool:
     """Whether the whole result of a call is a trusted source."""
     # With ``trusted_fields``, the tool has said that only those fields are trusted.
     if tool.trust.untrusted_output or tool.trust.trusted_fields is not None:
@@ -137,7 +137,7 @@ def newest(passages: Iterable[Passage]) -> tuple[Passage, ...]:
 # Where the values of a call come from.
 
 
-def sources_of(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) -> list[Passage]:
+def sources_of(tool: ToolSpec, args: JsonObject, known: Sequence[Passage]) -> list[Passage]:
     """Return the source of each sensitive value of a call, reduced to the words of that value.
 
     A graph's process sends these short passages with the call, in place of everything that the session has read.
@@ -149,7 +149,7 @@ def sources_of(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) -> lis
     return sources
 
 
-def untrusted_values(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) -> tuple[str, ...]:
+def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[Passage]) -> tuple[str, ...]:
     """Describe, for the approver, the origin of each sensitive value that has no trusted source."""
     descriptions: list[str] = []
     for path, value in _sensitive_values(tool, args):
@@ -169,13 +169,13 @@ def untrusted_values(tool: AnyTool, args: JsonObject, known: Sequence[Passage]) 
     return tuple(descriptions)
 
 
-def names_target(tool: AnyTool, args: JsonObject) -> bool:
+def names_target(tool: ToolSpec, args: JsonObject) -> bool:
     """Whether a sensitive argument of the call has a value. Without one, nothing shows that the user wanted it."""
     sensitive = frozenset(tool.trust.sensitive or ())
     return any(sensitive.intersection(leaf.path) for leaf in _leaves(args, sensitive=sensitive))
 
 
-def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[_Text]:
+def _sensitive_values(tool: ToolSpec, args: JsonObject) -> Iterator[_Text]:
     """Yield the values of the sensitive arguments, and the links and e-mail addresses in all other arguments."""
     sensitive = tool.trust.sensitive
     # The tool has not declared which arguments are sensitive, so nothing is traced. With ``sensitive=()`` it has
@@ -228,14 +228,14 @@ def _normalized(word: str) -> str:
     return bare.lower()
 
 
-def _chosen_keys(tool: AnyTool, args: JsonValue) -> list[_Text]:
+def _chosen_keys(tool: ToolSpec, args: JsonValue) -> list[_Text]:
     """The keys of mappings in the arguments. Unlike the names of fields, they are the caller's text."""
     # The outermost keys have no path. They are the names of the arguments.
     nested_keys = [key for key in _keys(args) if key.path]
     return [key for key in nested_keys if not _is_field_name(tool, key.text)]
 
 
-def _is_field_name(tool: AnyTool, key: str) -> bool:
+def _is_field_name(tool: ToolSpec, key: str) -> bool:
     return any(key in (name, alias) for name, alias in fields_of(tool.args))
 
 

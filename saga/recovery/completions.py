@@ -48,7 +48,7 @@ from countermand.saga.model.keys import ParsedKey
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Effect, JsonObject, Outcome, ProbeAnswer, SagaOptions
 from countermand.saga.model.wording import as_one_line
@@ -174,7 +174,7 @@ async def _deliver(client: Client, completion: Completion) -> Receipt:
     return await _correct_ended_step(client, tool, delivery)
 
 
-async def _correct_ended_step(client: Client, tool: AnyTool, delivery: Delivery) -> Receipt:
+async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Delivery) -> Receipt:
     """Act on a completion that no workflow waits for. If it contradicts the saga's rollback, reopen its step."""
     completion = delivery.completion
     # The step is read again, because it may have ended while the completion was offered.
@@ -226,7 +226,7 @@ async def _saga_ids_of(client: Client, key: ParsedKey) -> set[str]:
     return set()
 
 
-def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
+def _validated(tool: ToolSpec, result: JsonObject | None) -> JsonObject | None:
     """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it does not fit the tool."""
     if result is None:
         return None
@@ -279,7 +279,7 @@ def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | No
     return step.model_copy(update=changes)
 
 
-def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery: Delivery) -> RecordedStep | None:
+def _after_call(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec, delivery: Delivery) -> RecordedStep | None:
     """Return the step corrected by a completion that came after the saga gave up the call; None if nothing changes."""
     check_reference(delivery.completion, step.call.reference)
     if step.outcome is Outcome.REFUSED and step.call.reference is None:
@@ -298,7 +298,7 @@ def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery:
     return landed(step, tool, delivery.result)
 
 
-def _after_failed_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> RecordedStep | None:
+def _after_failed_call(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> RecordedStep | None:
     """Return the step as refused, if it is a residual only because its call's outcome was unknown; otherwise None."""
     has_open_residuals = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
     if not has_open_residuals:
@@ -349,7 +349,7 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
     await hold(client, residuals, task_queue=saga.task_queue)
 
 
-def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> bool:
+def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) -> bool:
     """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
     if tool.undo is None:
         # Say an email got no answer, its probe did not find it, and the saga continued or was rolled back without it.
@@ -366,7 +366,7 @@ def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> 
     return step.compensation is not Compensation.NONE
 
 
-def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedStep:
+def landed(step: RecordedStep, tool: ToolSpec, result: JsonObject) -> RecordedStep:
     """Return the step marked as done with this late result, and with its undo pending if the tool has one."""
     changes = {
         "outcome": Outcome.DONE,

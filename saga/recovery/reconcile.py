@@ -25,7 +25,7 @@ from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.keys import ParsedKey, parse_call_key, saga_digest
 from countermand.saga.model.options import EffectStatus, ListedEffect
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
@@ -96,7 +96,7 @@ async def reconcile(client: Client, own_queues: Collection[str] = ()) -> Reconci
     return await _compare(client, list(tools_of(client).values()), own_queues)
 
 
-async def _compare(client: Client, known: Collection[AnyTool], own_queues: Collection[str]) -> Reconciliation:
+async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Collection[str]) -> Reconciliation:
     """Compare the effects that the ``known`` tools list with the sagas. See ``reconcile``."""
     began = datetime.now(UTC)
     tools = tools_of(client)
@@ -149,7 +149,7 @@ async def _compare(client: Client, known: Collection[AnyTool], own_queues: Colle
     )
 
 
-def _new_names(tools: Iterable[AnyTool]) -> dict[str, str]:
+def _new_names(tools: Iterable[ToolSpec]) -> dict[str, str]:
     """Return the names of the renamed tools, by their former names."""
     new_names: dict[str, str] = {}
     for tool in tools:
@@ -165,7 +165,7 @@ def _renamed(saga: RecordedSaga, new_names: Mapping[str, str]) -> RecordedSaga:
     return saga.model_copy(update={"steps": tuple(steps)})
 
 
-async def _list_effects(tools: Iterable[AnyTool]) -> dict[tuple[str, str], list[ListedEffect]]:
+async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], list[ListedEffect]]:
     """Ask the providers for their effects, and return these by their tool's name and their key."""
     effects: dict[tuple[str, str], list[ListedEffect]] = {}
     for tool in tools:
@@ -237,7 +237,7 @@ def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep |
     return next((step for step in steps if step.call.step_key == key and step.tool == tool), None)
 
 
-def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> _Problem | None:
+def _check_effect(tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> _Problem | None:
     """What is wrong with an effect that a provider lists, if anything is. ``began`` is the time of the listing."""
     if effect.status is EffectStatus.PASSED_ON:
         # A later call has taken the effect over, as a capture does with a hold.
@@ -255,7 +255,7 @@ def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None
 
 
 def _check_against_step(
-    tool: AnyTool, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
+    tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
 ) -> _Problem | None:
     """Compare a listed effect with its step, in a saga that is not running."""
     if _keeps(saga, step):
@@ -285,7 +285,7 @@ def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     return saga.held and saga.state is SagaState.NEEDS_ATTENTION
 
 
-def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
+def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> bool:
     """Whether the saga itself reports the step as a residual. Its listed effect is then no disagreement."""
     if saga.residuals is SagaState.COMPENSATING:
         # The rollback is still under way.
@@ -299,7 +299,7 @@ def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
     return tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
 
 
-def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> _Problem | None:
+def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _Problem | None:
     """Compare an effect's amount with the step's result: its only field of type ``Money``, or else its ``total``."""
     money_field = tool.money_fields[0] if len(tool.money_fields) == 1 else "total"
     recorded = (step.result or {}).get(money_field)
@@ -351,7 +351,7 @@ def _missing(saga: RecordedSaga, step: RecordedStep) -> Finding:
     )
 
 
-def _finding(problem: _Problem, tool: AnyTool, effect: ListedEffect, saga_id: str | None) -> Finding:
+def _finding(problem: _Problem, tool: ToolSpec, effect: ListedEffect, saga_id: str | None) -> Finding:
     parts = parse_call_key(effect.key)
     return Finding(
         kind=problem.kind,

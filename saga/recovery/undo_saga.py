@@ -40,7 +40,7 @@ from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RECOVER, REVOKE
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions
 from countermand.saga.recovery.sagas import final_state, read_report, read_saga
@@ -182,7 +182,7 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
         return clients_tools
 
     # Each call of an application arrived as an update, with a description of its tool.
-    described: dict[str, AnyTool] = {}
+    described: dict[str, ToolSpec] = {}
     async for event in client.get_workflow_handle(saga_id).fetch_history_events():
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         if update.name != "countermand.call":

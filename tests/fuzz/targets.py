@@ -17,7 +17,7 @@ from countermand.saga.model.masking import masked_for_file, masked_for_log, mask
 from countermand.saga.model.values import well_formed_texts
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.storage.envelope import Envelope, Place, Undecodable, content_of
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 
 
 @dataclass(frozen=True)

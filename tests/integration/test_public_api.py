@@ -32,7 +32,7 @@ PUBLIC = {
         SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """
-        EffectStatus JsonObject ListedEffect ProbeAnswer Queued Tool ToolDeclarationError derive_key
+        EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError ToolSpec derive_key
     """,
     "countermand.operations": """
         Choice Completion Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer complete
@@ -116,7 +116,7 @@ def test_no_public_signature_takes_seconds_as_a_float() -> None:
     assert [place for place, hint in annotations if hint in (float, float | None)] == []
 
 
-UNDESCRIBED = {"Money", "Tool"}
+UNDESCRIBED = {"Money", "ToolSpec"}
 """The docstring of ``Money`` goes into every prompt, so it stays short; most fields of a tool are its options."""
 
 

@@ -27,7 +27,7 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
 from countermand.saga.policy.daily_limits import reserve_limit
@@ -353,7 +353,7 @@ def _undo_of(step: RecordedStep) -> Compensation:
     return Compensation.DONE if step.check.was_undone else Compensation.NOOP
 
 
-def _kind(tool: AnyTool) -> Tool:
+def _kind(tool: ToolSpec) -> Tool:
     if tool.effect is Effect.IRREVERSIBLE:
         return "irreversible"
     if tool.on_failure == "continue":

@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
 from countermand.saga.model.keys import of_same_step, undo_key_of
-from countermand.saga.model.tool import Declared, Tool
+from countermand.saga.model.tool import Declared, ToolSpec
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from tests.support.finishing import finish_call, poll
 from tests.support.keys import step_context
@@ -127,7 +127,7 @@ async def check_tool(
 class _Case(Generic[ArgsT, ResultT]):
     """One step, and the state of the downstream before it."""
 
-    tool: Tool[ArgsT, ResultT]
+    tool: ToolSpec[ArgsT, ResultT]
     args: ArgsT
     downstream: Downstream
     before: object = None

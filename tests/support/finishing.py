@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.types import Effect, StepContext
 from countermand.testing.servers import DEADLINE
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 _PAUSE = 0.25
 
 
-async def finish_call(tool: Tool[ArgsT, ResultT], call: StepContext, args: ArgsT) -> ResultT:
+async def finish_call(tool: ToolSpec[ArgsT, ResultT], call: StepContext, args: ArgsT) -> ResultT:
     """Make a call, and return its result once it has one. Raises ``ToolError``."""
 
     async def check(reference: str | None) -> ResultT | None:

@@ -21,11 +21,10 @@ OPAQUE = {
     "Feed",
     "KeepOpenMiddleware",
     "LedgerSummaryMiddleware",
-    "Pipeline",
     "SagaTool",
     "SessionState",
     "Settings",
-    "Tool",
+    "ToolSpec",
     "TurnMiddleware",
 }
 """Users only pass these on: their members are not public."""

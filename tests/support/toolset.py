@@ -2,7 +2,7 @@
 
 from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.models import cashier
 from tests.support.providers import (
     account_payments,

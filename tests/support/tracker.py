@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any
 
 from countermand import Guarantees, compensable, restorable
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 
 Issue = dict[str, Any]
 

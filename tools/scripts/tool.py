@@ -14,10 +14,10 @@ from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.langchain.composite import CompositeTool
-from countermand.tools.langchain.internals import injected_names, without_injected
-from countermand.tools.langchain.results import as_json
-from countermand.tools.langchain.saga_tool import SagaTool, current_scope
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.internals import injected_names, without_injected
+from countermand.tools.adapters.results import as_json
+from countermand.tools.adapters.saga_tool import SagaTool, current_scope
 from countermand.tools.scripts.progress import MAX_CALLS, RUN_PLAN_SCRIPT, AnsweredCall, HostCall, ScriptProgress
 
 _DESCRIPTION = """Run a Python script that calls your tools, as steps of this transaction.
@@ -56,7 +56,8 @@ def plan_script_tool(*tools: SagaTool) -> BaseTool:
     """
     if not tools or not all(hasattr(tool, "definition") for tool in tools):
         raise ToolDeclarationError("pass the tools that a script may call, each declared, as with @read_only")
-    by_name = {tool.name: tool for tool in tools}
+    # A script must get invalid arguments as a refusal, and not as a text that it would take for the result.
+    by_name = {tool.name: tool.model_copy(update={"handle_validation_error": False}) for tool in tools}
 
     def run(script: str) -> JsonObject:
         execution = _Execution(script, by_name)

@@ -63,7 +63,7 @@ sagas have been free to use the rows since.
 """
 
 if TYPE_CHECKING:
-    from countermand.tools.langchain.saga_tool import SagaTool
+    from countermand.tools.adapters.saga_tool import SagaTool
 
 
 @dataclass(frozen=True)

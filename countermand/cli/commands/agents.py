@@ -14,7 +14,7 @@ from countermand.agents.graphs.wrap import wrapping_of
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.saga.model.policy import Limit, Limits, Policy
-from countermand.saga.model.tool import AnyTool, guarantee_of
+from countermand.saga.model.tool import ToolSpec, guarantee_of
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.usage import Budget, ModelBudgets
 from countermand.saga.model.wording import counted
@@ -87,7 +87,7 @@ def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
     return found
 
 
-def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: Limits) -> list[str]:
+def _missing_limits(names: _ToolNames, declared: Mapping[str, ToolSpec], limits: Limits) -> list[str]:
     """Warnings about tools that cost money and have neither a limit of the agent nor one of the saga.
 
     A tool with ``paid_by`` needs no limit: the tool that pays for it must be called first, within its own limit.
@@ -108,7 +108,7 @@ def _missing_limits(names: _ToolNames, declared: Mapping[str, AnyTool], limits: 
     return warnings
 
 
-def _unchecked_ids(declared: Mapping[str, AnyTool], known: Collection[AnyTool]) -> list[str]:
+def _unchecked_ids(declared: Mapping[str, ToolSpec], known: Collection[ToolSpec]) -> list[str]:
     """Warnings about arguments in which agents may pass ids that no tool returned to them."""
     return [
         f"agents can pass any {field} to {name}, because no tool returns ids of that name: declare result_ids, or "

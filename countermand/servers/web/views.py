@@ -27,7 +27,7 @@ from countermand.saga.model.reports import (
     SagaState,
     StepReport,
 )
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.model.usage import Usage
@@ -219,7 +219,7 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
     )
 
 
-def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
+def _undo_view(tool: ToolSpec | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
     # The report is the saga's current state, which the history may lag behind. Only the history has the times.
     newest = report or recorded
     return UndoView(

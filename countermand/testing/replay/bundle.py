@@ -24,7 +24,7 @@ from countermand.saga.model.values import EXACT_VALUE, load, violation
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.replacements import Replacements
-from countermand.tools.langchain.results import ExternalResult
+from countermand.tools.adapters.results import ExternalResult
 
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "

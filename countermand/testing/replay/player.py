@@ -38,8 +38,8 @@ from countermand.saga.model.values import load
 from countermand.testing.answers import NotRecorded, error_of, replacing
 from countermand.testing.replacements import Replacements
 from countermand.testing.replay.bundle import Bundle, BundledStep
-from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
-from countermand.tools.langchain.saga_tool import Invocation, SagaTool
+from countermand.tools.adapters.results import AnyResults, ExternalResult, as_plain
+from countermand.tools.adapters.saga_tool import Invocation, SagaTool
 
 _HAS_STAND_IN = "countermand_stand_in"
 """Marks a tool's metadata while the bundle answers for that tool. Callbacks get the metadata, but not the tool."""

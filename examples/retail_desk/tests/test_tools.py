@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from countermand import Countermand, Plan, PlannedStep, Policy, StepContext, ToolRefused
 from countermand.testing import Fault, check, load_tools
-from countermand.tools import JsonObject, Tool
+from countermand.tools import JsonObject, ToolSpec
 
 from .conftest import Shop
 
@@ -97,7 +97,7 @@ REFUSALS: list[tuple[str, JsonObject, str]] = [
 """Calls that the shop's rules forbid: the tool, the arguments that differ from the sample, and the error."""
 
 
-def forward(tool: Tool[BaseModel, BaseModel], args: JsonObject, key: str) -> Awaitable[BaseModel]:
+def forward(tool: ToolSpec[BaseModel, BaseModel], args: JsonObject, key: str) -> Awaitable[BaseModel]:
     return tool.forward(StepContext(saga_id="test", step_no=1, key=key), tool.args.model_validate(args))
 
 

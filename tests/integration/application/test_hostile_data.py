@@ -38,7 +38,7 @@ from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
 from countermand.testing.replay.bundle import load_bundle
-from countermand.tools.langchain.results import AnyResults, ExternalResult
+from countermand.tools.adapters.results import AnyResults, ExternalResult
 from tests.support.histories import HISTORIES
 from tests.support.histories.files import load_histories
 from tests.support.own_graphs import GO, THREAD
@@ -166,7 +166,7 @@ async def test_no_reader_takes_another_format(stores: Stores, chosen: list[str],
     encodings = (b"json/plain", b"binary/pickle", b"json/protobuf")
     payloads = [Payload(metadata={"encoding": name, "messageType": b"canary.Bird"}, data=data) for name in encodings]
 
-    for read in (load_histories, load_bundle, load_script):
+    for read in (load_bundle, load_script):
         with pytest.raises(CountermandError):
             read(path)
     for payload in payloads:

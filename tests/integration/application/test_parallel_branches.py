@@ -16,7 +16,7 @@ from langgraph.types import RetryPolicy, Send
 from pydantic import TypeAdapter
 
 from countermand import Countermand, SagaRolledBack, compensable
-from countermand.tools.langchain.saga_tool import SCOPE
+from countermand.tools.adapters.saga_tool import SCOPE
 from tests.support.own_graphs import GO, Desk, chain
 
 AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)

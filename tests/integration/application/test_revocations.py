@@ -27,8 +27,8 @@ from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.revocation.client import Revocation, read_status, revocation_lines, stop_revoke
 from countermand.saga.revocation.job import Phase
 from countermand.saga.revocation.preview import Prospect
+from countermand.tools.adapters.saga_tool import SagaTool
 from countermand.tools.files import undoable
-from countermand.tools.langchain.saga_tool import SagaTool
 from countermand.tools.sql import Database, Rows, sql_tool
 from tests.support.own_graphs import GO, Desk, asks, says, simulated_settings
 from tests.support.tracker import Issue, Tracker

@@ -69,7 +69,7 @@ async def test_the_state_is_shown_as_json_and_as_tables(url: str, capsys: pytest
     state = json.loads(capsys.readouterr().out)
     assert await run("state", "--url", url) == 0
 
-    assert {"payments", "inventory", "cloud", "dns", "mail", "standing", "ledger"} == state.keys()
+    assert {"payments", "inventory", "cloud", "dns", "mail", "support", "standing", "ledger"} == state.keys()
     assert "Effects in place (0)" in capsys.readouterr().out
 
 

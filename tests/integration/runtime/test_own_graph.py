@@ -11,7 +11,7 @@ from temporalio.langgraph import LangGraphPlugin, graph
 from temporalio.worker import Worker
 
 from countermand import CountermandPlugin, SagaState
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 
 

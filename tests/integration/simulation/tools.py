@@ -10,7 +10,7 @@ from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.retries import LATE_WINDOW
-from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from countermand.tools import ProbeAnswer
@@ -46,7 +46,7 @@ def _tool(
     fenced: bool = True,
     remembered: bool = False,
     gateway: bool = False,
-) -> Tool[Given, Made]:
+) -> ToolSpec[Given, Made]:
     """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo.
 
     One behind a ``gateway`` declares no window, and its calls land at any time within the default one.
@@ -93,7 +93,7 @@ def _tool(
         return Made(id=await providers.get().request("", lambda: "found", latest=latest))
 
     reads, undoable = effect is Effect.READ, effect is Effect.COMPENSABLE
-    return Tool(
+    return ToolSpec(
         name=name,
         description=name,
         effect=effect,
@@ -120,7 +120,7 @@ def _pending(reference: str, seconds: float) -> StillPending:
     )
 
 
-def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C901 - three functions
+def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # noqa: C901 - three functions
     """Its calls fail or finish, some after their deadline; its undos finish later. Only a fence stops a call."""
 
     async def forward(call: StepContext, _args: Given) -> Made:
@@ -162,7 +162,7 @@ def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C90
     return replace(tool, forward=forward, probe=probe, undo=undo if tool.undo else None)
 
 
-def _restorable(tool: Tool[Given, Made]) -> AnyTool:
+def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     """Its call changes an object of its own. Its reads lag like any probe, and its undo's writes may get lost."""
 
     async def read(call: StepContext) -> dict[str, bool]:

@@ -31,7 +31,7 @@ from countermand import (
 )
 from countermand.testing import CheckFailed, Fault, OfflineModel, ScriptedModel, check
 from countermand.testing.checking import CheckReport
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.tracker import Tracker
 
 FENCED = Guarantees(idempotent=True, rejects_late_calls=True)

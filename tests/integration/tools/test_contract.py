@@ -6,17 +6,17 @@ from collections.abc import Awaitable, Callable
 import pytest
 from pydantic import BaseModel
 
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import StepContext
 from order_desk.client import providers_at
 from order_desk.cloud import create_load_balancer, provision_cluster
 from order_desk.dns import look_up_domain, register_domain_route
 from order_desk.inventory import QuoteOrder, quote_order, reserve_stock
 from order_desk.mail import read_mail, send_confirmation
-from order_desk.pack import DEMO
 from order_desk.payments import authorize_payment, capture_payment
 from order_desk.support import open_ticket
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 from tests.support.contract import check_tool
 
 HOST = "shop.example.com"
@@ -102,7 +102,7 @@ SAMPLES: dict[str, Callable[[], Awaitable[BaseModel]]] = {
 
 
 @pytest.mark.parametrize("tool", OURS, ids=lambda tool: tool.name)
-async def test_a_tool_fulfils_the_contract(tool: AnyTool, world: WorldUnderTest) -> None:
+async def test_a_tool_fulfils_the_contract(tool: ToolSpec, world: WorldUnderTest) -> None:
     assert tool.name in SAMPLES, f"tool {tool.name!r} is registered, but SAMPLES has no arguments for it: add them"
     # The host name already has a record, which an undo must restore.
     await world.seed(

@@ -29,8 +29,8 @@ from countermand import (
 )
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
+from countermand.tools.adapters.saga_tool import SagaTool
 from countermand.tools.files import undoable
-from countermand.tools.langchain.saga_tool import SagaTool
 from tests.support.environments import ROOT
 from tests.support.file_trees import hashes
 from tests.support.keys import step_context

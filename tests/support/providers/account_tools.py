@@ -5,7 +5,7 @@ from pathlib import Path
 
 from countermand import Frozen, Probed, StepContext, Undone, compensable
 from countermand.saga.model.options import Guarantees
-from countermand.tools import ProbeAnswer, Tool
+from countermand.tools import ProbeAnswer, ToolSpec
 
 FOLDER = Path(__file__).resolve().parent
 """The sandbox forbids ``resolve``."""
@@ -18,7 +18,7 @@ class Charge(Frozen):
     """Charge the account."""
 
 
-def make_charge(account: str) -> Tool[Charge, Charge]:
+def make_charge(account: str) -> ToolSpec[Charge, Charge]:
     async def refund_account(_call: StepContext, _args: Charge, _result: Charge | None) -> Undone:
         return Undone(effective=True)
 

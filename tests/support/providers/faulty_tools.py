@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.options import Execution, Guarantees, OnFailure
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from order_desk import client
@@ -175,7 +175,7 @@ def faulty_tool(
     on_failure: OnFailure = "rollback",
     attempts: int = 2,
     start_to_close: timedelta = START_TO_CLOSE,
-) -> Tool[CallFaults, Made]:
+) -> ToolSpec[CallFaults, Made]:
     """Declare a tool for a provider's operation whose calls fail as its arguments say."""
 
     async def forward(call: StepContext, args: CallFaults) -> Made:
@@ -188,7 +188,7 @@ def faulty_tool(
         return await _with_fault(args.probe, call, "probe", lambda: operation.landed(call))
 
     can_undo = effect is Effect.COMPENSABLE
-    return Tool(
+    return ToolSpec(
         name=name,
         description=name,
         effect=effect,
@@ -234,7 +234,7 @@ send_note_patiently = replace(
     faulty_tool("send_note_patiently", MAIL, effect=Effect.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
     guarantees=replace(_FENCED, late_calls_within=START_TO_CLOSE),
 )
-look_up = Tool(
+look_up = ToolSpec(
     name="look_up",
     description="look_up",
     effect=Effect.READ,

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from countermand import Probed, StepContext, Undone
 from countermand.saga.model.options import Execution, Guarantees
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect
 from countermand.tools import ProbeAnswer
@@ -40,7 +40,7 @@ async def _probe(call: StepContext, _args: CallFaults) -> Probed[Made]:
     return Probed(ProbeAnswer.NOT_LANDED) if held is None else Probed(ProbeAnswer.LANDED, Made(id=held.id))
 
 
-hold_unfenced = Tool(
+hold_unfenced = ToolSpec(
     name="hold_unfenced",
     description="hold_unfenced",
     effect=Effect.COMPENSABLE,

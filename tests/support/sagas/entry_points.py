@@ -27,7 +27,7 @@ from countermand.runtime.client import load_approver
 from countermand.saga import PlannedSaga, workflow_saga
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.transaction import Saga
 from countermand.testing.servers import until
@@ -138,7 +138,7 @@ class EntryPoints:
         start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
         return DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
 
-    def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
+    def request(self, tool: ToolSpec, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""
         details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue)
         return CallRequest(id=details.identity, tool=tool.name, args=args, details=details)

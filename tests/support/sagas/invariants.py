@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from countermand import SagaReport, SagaState
 from countermand.saga.model.reports import Compensation, StepReport
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Outcome
 from countermand.testing.servers import DEADLINE
@@ -42,7 +42,7 @@ class Judge:
         """The steps whose effects are active."""
         return {no for effect in self.world.standing if (no := self._no(effect.key)) is not None}
 
-    def tool(self, no: int) -> AnyTool:
+    def tool(self, no: int) -> ToolSpec:
         """The tool of a step."""
         return self.tools[self._step(no).tool]
 

@@ -22,8 +22,8 @@ from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.testing.servers import until
-from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.support.servers.redis_servers import RedisServer, valkey_program

@@ -10,8 +10,8 @@ from langchain_core.outputs import ChatGenerationChunk
 from typing_extensions import override
 
 from countermand import Toolset
-from order_desk.pack import DEMO
 from order_desk.stub.model import StubModel
+from order_desk.toolset import DEMO
 
 
 class HeldStub(StubModel):

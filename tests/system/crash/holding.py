@@ -18,7 +18,7 @@ from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from order_desk.world.faults import Fault
 from tests.support.keys import key_pattern
 from tests.support.sagas.planned_orders import order_plan

@@ -6,7 +6,7 @@ from countermand.saga.history.requests import SAGA_STATE
 from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.reports import SagaState
 from countermand.saga.recovery.sagas import read_saga
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
 from tests.support.keys import is_of_saga, parsed

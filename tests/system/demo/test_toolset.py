@@ -6,8 +6,8 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
 from order_desk.inventory import quote_order
-from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 from tests.support.providers.demo_tools import (
     COMPENSABLE,
     IRREVERSIBLE,

@@ -6,7 +6,7 @@ from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"

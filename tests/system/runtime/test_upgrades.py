@@ -24,8 +24,8 @@ from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.revocation.client import preview_revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
-from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN

@@ -13,7 +13,7 @@ from typing_extensions import override
 from countermand import Countermand, Toolset, compensable
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.tools import name_index
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 from countermand.tools.registry import ToolRegistry
 from tests.support.own_graphs import chain
 

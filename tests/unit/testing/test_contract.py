@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.options import Guarantees
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from tests.support.contract import Finding, Happened, Rule, check_tool
 
@@ -93,8 +93,10 @@ class Shelves:
         yield
         self.down = False
 
-    def tool(self, effect: Effect = Effect.COMPENSABLE, *, rejects_late_calls: bool = True) -> Tool[PutLabel, Label]:
-        return Tool(
+    def tool(
+        self, effect: Effect = Effect.COMPENSABLE, *, rejects_late_calls: bool = True
+    ) -> ToolSpec[PutLabel, Label]:
+        return ToolSpec(
             name="put_label",
             description="Put a label on a shelf.",
             effect=effect,
@@ -214,7 +216,7 @@ PLANTED = [
 ]
 
 
-async def check(shelves: Shelves, tool: Tool[PutLabel, Label] | None = None) -> list[Finding]:
+async def check(shelves: Shelves, tool: ToolSpec[PutLabel, Label] | None = None) -> list[Finding]:
     async def sample() -> PutLabel:
         shelves.labels = {"A": "books"}
         return PutLabel(shelf="A", text="maps")

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from countermand import Execution, Frozen, Guarantees, Probed, StepContext, Undone, compensable
-from countermand.saga.model.tool import Tool, guarantee_of
+from countermand.saga.model.tool import ToolSpec, guarantee_of
 from countermand.tools import ProbeAnswer
 from tests.support.contract import Happened, Rule, check_tool
 
@@ -29,7 +29,7 @@ class Hotel:
     def outage(self) -> None:
         return None
 
-    def tool(self, execution: Execution) -> Tool[Frozen, Frozen]:
+    def tool(self, execution: Execution) -> ToolSpec[Frozen, Frozen]:
         async def cancel(call: StepContext, _args: Frozen, _result: Frozen | None) -> Undone:
             self.guests -= {call.step_key} - self.cancelled
             self.cancelled.add(call.step_key)

@@ -4,7 +4,7 @@ import pytest
 from langchain_core.tools import BaseTool, StructuredTool
 
 from countermand import CountermandError, read_only
-from countermand.tools.langchain.internals import check_supported
+from countermand.tools.adapters.internals import check_supported
 
 
 def look_up(room: int) -> str:

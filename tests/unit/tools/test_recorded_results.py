@@ -19,7 +19,7 @@ from typing_extensions import TypedDict
 
 from countermand import ToolUnavailable
 from countermand.saga.model.values import EXACT_VALUE, load
-from countermand.tools.langchain.results import AnyResults, ExternalResult
+from countermand.tools.adapters.results import AnyResults, ExternalResult
 
 
 class Cabin(Enum):

@@ -20,10 +20,10 @@ from order_desk.cloud import create_load_balancer, provision_cluster
 from order_desk.dns import look_up_domain, register_domain_route
 from order_desk.inventory import quote_order, reserve_stock
 from order_desk.mail import send_confirmation
-from order_desk.pack import DEMO
 from order_desk.payments import authorize_payment, capture_payment
 from order_desk.stub.model import StubModel
 from order_desk.support import open_ticket, schedule_backups
+from order_desk.toolset import DEMO
 
 SAGA_RULES = """\
 Use ids exactly as tools returned them. Never invent an amount or an id.

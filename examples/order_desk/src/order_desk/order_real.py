@@ -32,7 +32,7 @@ from countermand.tools.providers.stripe import CardPayment, Charge, authorize, f
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
 

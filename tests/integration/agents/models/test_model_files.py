@@ -12,7 +12,7 @@ from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import load_script
 from countermand.agents.swarm.batch_file import read_batch
 from countermand.saga import CauseKind
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 
 PRIVATE = "password: [hunter2\n\tuser: root\n"

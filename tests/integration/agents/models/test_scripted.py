@@ -13,7 +13,7 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
 from countermand.saga import CauseKind
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}

@@ -34,7 +34,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel
 from countermand.tools import ToolDeclarationError
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool import SagaTool
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.mcp.shop import Shop, load_tools, open_shop

@@ -12,15 +12,15 @@ from temporalio.client import Client
 from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.operations import settled
 from countermand.saga.model.options import Execution, Guarantees
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
 from countermand.saga.recovery.residuals import latest_report
 from countermand.testing.servers import until
-from countermand.tools.langchain.results import ExternalResult
+from countermand.tools.adapters.results import ExternalResult
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
-RollBack = Callable[[AnyTool], Awaitable[SagaReport]]
+RollBack = Callable[[ToolSpec], Awaitable[SagaReport]]
 TIMEOUT = timedelta(seconds=1)
 
 
@@ -28,7 +28,7 @@ TIMEOUT = timedelta(seconds=1)
 def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     """Runs a saga that calls a tool, and then a step that is refused."""
 
-    async def run(adapted: AnyTool) -> SagaReport:
+    async def run(adapted: ToolSpec) -> SagaReport:
         async with served(temporal_local, world, adapted) as env:
             refused = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
             return await settled(env.client, await env.run_plan(PlannedStep(tool=adapted.name), refused))

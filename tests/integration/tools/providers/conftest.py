@@ -10,9 +10,9 @@ from temporalio.client import Client
 from countermand.saga.model.toolset import Toolset
 from order_desk.client import providers_at
 from order_desk.order_real import TOOLSET
-from order_desk.pack import DEMO
 from order_desk.simulated_accounts import ACCOUNTS
 from order_desk.testing import WorldUnderTest
+from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 

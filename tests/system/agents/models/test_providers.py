@@ -17,7 +17,7 @@ from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptSte
 from countermand.saga import CauseKind
 from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.inventory import quote_order
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import BYE, KINDS, TEXT
 from tests.support.models.desks import one_agent

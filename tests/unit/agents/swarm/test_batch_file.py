@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from countermand.agents.swarm.batch_file import MAX_LINES, Batch, BatchInvalid, read_batch
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"

@@ -14,7 +14,7 @@ from langchain_core.messages.ai import add_ai_message_chunks
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
-from order_desk.pack import DEMO
+from order_desk.toolset import DEMO
 from tests.support.models.desks import ORDER_AGENT
 from tests.support.models.stub_customer import StubCustomer
 

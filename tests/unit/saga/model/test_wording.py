@@ -14,7 +14,7 @@ from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, Outcome
 from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
 
@@ -65,7 +65,7 @@ async def run_tool(error: Exception) -> ApplicationError:
     async def fails(_call: StepContext, _args: Nothing) -> Nothing:
         raise error
 
-    tool = Tool(name="fails", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=fails)
+    tool = ToolSpec(name="fails", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=fails)
     forward = activities_of([tool])[tool.name]
     call = StepContext(saga_id="s", step_no=1, key="s:1")
     with pytest.raises(ApplicationError) as caught:
@@ -116,7 +116,7 @@ def test_a_failure_is_one_line_but_a_refusal_reaches_the_model_up_to_a_kilobyte(
     async def forward(_call: StepContext, _args: Nothing) -> Nothing:
         return Nothing()
 
-    tool = Tool(name="t", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=forward)
+    tool = ToolSpec(name="t", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=forward)
     step = Step(tool=tool, args={}, call=StepContext(saga_id="s", step_no=1, key="s:1"))
 
     step.fail(Outcome.UNKNOWN, CauseKind.UNKNOWN, LONG)

@@ -9,7 +9,7 @@ from pydantic import BaseModel, RootModel, ValidationError
 from countermand import read_only
 from countermand.saga.model.types import JsonObject
 from countermand.tools import ToolDeclarationError
-from countermand.tools.langchain import json_schema as schemas
+from countermand.tools.adapters import json_schema as schemas
 
 TEXT: JsonObject = {"type": "string"}
 DRAFT_7 = "http://json-schema.org/draft-07/schema#"

@@ -27,14 +27,12 @@ from pydantic import Field, GetPydanticSchema
 from typing_extensions import override
 
 from countermand.saga.model.errors import NoTransaction, ToolRefused
-from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.pipeline.attempts import in_thread
-from countermand.tools.declaration import Declaration
-from countermand.tools.functions import Function, call_function
-from countermand.tools.langchain.internals import (
+from countermand.tools.adapters.internals import (
     WrappingTool,
     code_of,
     injected_names,
@@ -43,6 +41,8 @@ from countermand.tools.langchain.internals import (
     start,
     without_injected,
 )
+from countermand.tools.declaration import Declaration
+from countermand.tools.functions import Function, call_function
 from countermand.tools.results import Results, as_text
 
 SCOPE = "__countermand"
@@ -83,7 +83,7 @@ class Definition:
         may_be_pending: Whether its return annotation includes ``Pending``.
     """
 
-    tool: AnyTool
+    tool: ToolSpec
     code: Function
     results: Results
     declared: Declaration
@@ -181,7 +181,7 @@ class Scope(Protocol):
         """Like ``call``, without blocking the event loop."""
         ...
 
-    def note_unparsed(self, tool: AnyTool, given: object, call_id: str | None, error: Exception | None = None) -> None:
+    def note_unparsed(self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None) -> None:
         """Note a call that did not run, because its arguments do not fit its tool's schema."""
         ...
 
@@ -233,7 +233,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     )
 
     @property
-    def declaration(self) -> Tool[ArgsT, ResultT]:
+    def declaration(self) -> ToolSpec[ArgsT, ResultT]:
         """The tool as a ``Toolset`` holds it."""
         return self.definition.tool
 

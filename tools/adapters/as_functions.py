@@ -20,9 +20,9 @@ from pydantic import JsonValue
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.types import Effect, Undone
+from countermand.tools.adapters.internals import check_supported, code_of, parse
+from countermand.tools.adapters.saga_tool import SagaTool, content_of, error_in, run_detached, running_undo
 from countermand.tools.functions import IS_TOOL, Function
-from countermand.tools.langchain.internals import check_supported, code_of, parse
-from countermand.tools.langchain.saga_tool import SagaTool, content_of, error_in, run_detached, running_undo
 from countermand.tools.results import failure_in
 
 

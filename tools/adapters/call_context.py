@@ -26,13 +26,13 @@ from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.tool import AnyTool, Tracking
+from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
+from countermand.tools.adapters.results import as_json
+from countermand.tools.adapters.saga_tool import RunningUndo, block_scope, running_undo
 from countermand.tools.functions import Function
-from countermand.tools.langchain.results import as_json
-from countermand.tools.langchain.saga_tool import RunningUndo, block_scope, running_undo
 from countermand.tools.results import held_result
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ captured_contexts: ContextVar[CapturedContexts] = ContextVar("captured_contexts"
 """In an activity of an application: the contexts of its saga's calls."""
 
 
-def with_call_context(tool: AnyTool) -> AnyTool:
+def with_call_context(tool: ToolSpec) -> ToolSpec:
     """Return a copy of a tool whose forward call, undo, probe and reads run in the context of the original call."""
     tracking = tool.tracking
     if tracking is not None:

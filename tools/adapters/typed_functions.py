@@ -10,7 +10,7 @@ from typing import cast
 from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import StepContext
 from countermand.tools.declaration import Declaration
 from countermand.tools.functions import Function, arguments_of, call_tool_function, hints_of
@@ -27,7 +27,7 @@ def is_typed(function: Function) -> bool:
             return False
 
 
-def bare_spec_of(function: Function, declared: Declaration) -> AnyTool:
+def bare_spec_of(function: Function, declared: Declaration) -> ToolSpec:
     """Return a specification with only the function's call, for ``complete``. Raises ``ToolDeclarationError``."""
     name = function.__name__
     hints = hints_of(function)
@@ -45,7 +45,7 @@ def bare_spec_of(function: Function, declared: Declaration) -> AnyTool:
         declared.check_result(returned, returned, arguments_of(args), results)
         return cast("BaseModel", returned)
 
-    return Tool(
+    return ToolSpec(
         name=name,
         description=inspect.getdoc(function) or name,
         effect=declared.effect,

@@ -20,11 +20,11 @@ from typing_extensions import override
 
 from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.model.errors import NoTransaction
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.tools import name_index
-from countermand.tools.langchain.internals import WrappingTool, parse, start
-from countermand.tools.langchain.saga_tool import DECLARED, SagaTool, current_scope
+from countermand.tools.adapters.internals import WrappingTool, parse, start
+from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
 
 _NOT_VALIDATED = GetPydanticSchema(lambda _, schema_of: schema_of(Any))
 
@@ -46,7 +46,7 @@ class CompositeTool(WrappingTool):
     """
 
     tools: Annotated[tuple[SagaTool, ...], _NOT_VALIDATED] = Field(exclude=True, repr=False)
-    placeholder: Annotated[AnyTool, _NOT_VALIDATED] = Field(exclude=True, repr=False)
+    placeholder: Annotated[ToolSpec, _NOT_VALIDATED] = Field(exclude=True, repr=False)
 
     @classmethod
     def from_tool(cls, tool: BaseTool, tools: Sequence[SagaTool]) -> Self:

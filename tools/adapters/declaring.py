@@ -1,7 +1,7 @@
-"""Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``Tool``.
+"""Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``ToolSpec``.
 
 This is what a decorator does with the function below it. A tool is needed in two forms. The model and the graph see a
-LangChain tool. The saga needs a ``Tool``: a model of the arguments, a model of the result, and functions for the call,
+LangChain tool. The saga needs a ``ToolSpec``: models of the arguments and of the result, and functions for the call,
 its undo and its probe. ``declare`` derives the second form from the first, and joins both in a ``SagaTool``. For::
 
     @compensable(undo=cancel)
@@ -26,18 +26,16 @@ from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.options import Cost, Guarantees, Trust
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools import name_index
-from countermand.tools.declaration import Declaration, complete
-from countermand.tools.functions import Function, UnknownParameter, arguments_of, call_function, hints_of
-from countermand.tools.langchain.call_context import on_application_loop, with_call_context
-from countermand.tools.langchain.internals import check_supported, code_of, injected_names, is_async, parse
-from countermand.tools.langchain.json_schema import args_model
-from countermand.tools.langchain.results import results_for
-from countermand.tools.langchain.saga_tool import (
+from countermand.tools.adapters.call_context import on_application_loop, with_call_context
+from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
+from countermand.tools.adapters.json_schema import args_model
+from countermand.tools.adapters.results import results_for
+from countermand.tools.adapters.saga_tool import (
     DECLARED,
     Definition,
     SagaTool,
@@ -45,8 +43,10 @@ from countermand.tools.langchain.saga_tool import (
     check_result,
     run_detached,
 )
+from countermand.tools.adapters.typed_functions import bare_spec_of, is_typed
+from countermand.tools.declaration import Declaration, complete
+from countermand.tools.functions import Function, UnknownParameter, arguments_of, call_function, hints_of
 from countermand.tools.results import Results, result_type
-from countermand.tools.typed_functions import bare_spec_of, is_typed
 
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
@@ -74,13 +74,13 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
 
 
-def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
+def declare_typed(tool: ToolSpec[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
     """Make a complete specification, such as that of a built-in tool, available to graphs."""
     check_supported()
     return _wrap(*_adapt_spec(tool, tool.forward, declared or Declaration(tool.effect, {})))
 
 
-def _adapt_spec(spec: AnyTool, code: Function, declared: Declaration) -> tuple[BaseTool, Definition]:
+def _adapt_spec(spec: ToolSpec, code: Function, declared: Declaration) -> tuple[BaseTool, Definition]:
     """Give a specification the LangChain tool that shows it to a model. That tool has no code of its own."""
     schema = spec.args.model_json_schema() | {"title": spec.name}
     tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
@@ -101,7 +101,7 @@ def _adapt_tool(tool: BaseTool, declared: Declaration) -> tuple[BaseTool, Defini
     declared = _with_defaults(declared, tool, parameters)
     returns = hints.get("return", Any)
     results = results_for(result_type(returns), declared.record)
-    spec = Tool(
+    spec = ToolSpec(
         name=tool.name,
         description=tool.description,
         effect=declared.effect,

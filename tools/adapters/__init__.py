@@ -1,0 +1,1 @@
+"""Adapts each form of a tool to one ``ToolSpec``: a function, a LangChain or MCP tool, or a typed function."""

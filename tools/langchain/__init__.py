@@ -1,1 +1,0 @@
-"""LangChain tools and plain functions as saga steps. Loaded only when one is declared."""
