@@ -5,6 +5,7 @@ import argparse
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from deepagents import create_deep_agent
 from deepagents.backends import FilesystemBackend
@@ -22,7 +23,8 @@ files = undoable(FilesystemMiddleware(backend=backend))
 
 sagas = Countermand(name="coding-agent")
 # So that undo.py, which builds no agent, has the undos of the file tools.
-sagas.add(*(tool for tool in files.tools if tool.name in {"write_file", "edit_file", "delete"}))
+file_tools: list[Any] = [tool for tool in files.tools if tool.name in {"write_file", "edit_file", "delete"}]
+sagas.add(*file_tools)
 
 
 def tests_pass(_state: object, _report: SagaReport) -> bool:

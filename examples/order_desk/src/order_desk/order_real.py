@@ -63,7 +63,7 @@ class HoldOrderPayment(OfQuote):
 async def _charge(args: HoldOrderPayment) -> Charge:
     return Charge(
         tool="hold_order_payment",
-        amount=await quote_total(args),
+        amount=await quote_total(args.quote_id),
         payment_method=args.payment_method,
         description=f"Order {args.quote_id}",
     )
