@@ -75,7 +75,9 @@ def derive_key(key: str, purpose: str) -> str:
 
     Example::
 
-        payments.capture(payment.id, idempotency_key=derive_key(idempotency_key, "capture"))
+        def charge(cents: int, idempotency_key: str) -> None:
+            payment = payments.authorize(cents, idempotency_key=idempotency_key)
+            payments.capture(payment.id, idempotency_key=derive_key(idempotency_key, "capture"))
     """
     name = f"{key}:{purpose}"
     parts = _UUID.fullmatch(key)
