@@ -13,7 +13,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial, wraps
@@ -49,6 +49,7 @@ class Job(Generic[T]):
         outcome: Its result or its exception.
         started: Done once the function has begun.
         threads: The pool in which an async caller calls ``run``; by default that of the caller's loop.
+        is_concurrent: Whether it runs beside the caller's thread and other jobs, so that neither has to wait for it.
     """
 
     run: Callable[[], T]
@@ -56,6 +57,7 @@ class Job(Generic[T]):
     outcome: Future[T] = field(default_factory=Future[T])
     started: Future[None] = field(default_factory=Future[None])
     threads: Executor | None = None
+    is_concurrent: bool = False
 
     def do(self) -> None:
         """Run the job in this thread, and set its outcome, unless the job was withdrawn."""
@@ -145,7 +147,10 @@ class Caller(ABC):
             self._jobs.append(job)
             if self.left:
                 job.outcome.cancel()
-        self.send(job)
+        if job.is_concurrent:
+            self._do_in_background(job)
+        else:
+            self.send(job)
 
     @abstractmethod
     def send(self, message: _Message) -> None:
@@ -192,7 +197,7 @@ class SyncCaller(Caller, Generic[T]):
 
     @override
     def _do_in_background(self, job: Job[Any]) -> None:
-        asyncio.get_running_loop().run_in_executor(None, self._context.copy().run, job.do)
+        asyncio.get_running_loop().run_in_executor(job.threads, self._context.copy().run, job.do)
 
     def events(self) -> Generator[JsonObject]:
         """Do the coroutine's jobs, and yield its events, until it ends."""
@@ -280,7 +285,7 @@ class AsyncCaller(Caller, Generic[T]):
                 doing.cancel()
 
     async def _do(self, job: Job[Any]) -> None:
-        async with self._turn:
+        async with nullcontext() if job.is_concurrent else self._turn:
             await job.ado()
 
 

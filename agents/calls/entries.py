@@ -177,6 +177,14 @@ class Entry(BaseModel):
         """Whether this call was made with other injected arguments, as for another passenger."""
         return any(self.state.get(name, value) != value for name, value in site.injected.items())
 
+    def replays_refusal(self, site: CallSite) -> bool:
+        """Whether a repeat gets this call's refusal again, instead of another try.
+
+        Say a composite tool was refused the Ritz, booked the Plaza, and then paused. If the Ritz is free when its code
+        runs again, that code must still take the same path.
+        """
+        return site.is_inner and bool(self.refusal) and not self.done
+
     def is_hidden_from(self, site: CallSite) -> bool:
         """Whether a handoff has kept the result from the model that makes a later call, in the same graph of agents."""
         if not site.by_model or self.has_other_injected(site):
@@ -224,12 +232,13 @@ class Entry(BaseModel):
         if decision := decisions.get(question.interrupt_id):
             self.answers = (*self.answers, Answer(question=question, decision=decision))
 
-    def repeat(self, position: Position) -> None:
-        """Record that the task at a position makes the call again."""
-        self.claim(position)
+    def repeat(self, site: CallSite) -> None:
+        """Record that a task makes the call again."""
+        if not self.replays_refusal(site):
+            # The repeat has an outcome of its own, which decides again whether the call counts.
+            self.superseded = False
+        self.claim(site.position)
         self.running = True
-        # The repeat has an outcome of its own, which decides again whether the call counts.
-        self.superseded = False
         self.made = datetime.now(UTC)
 
     def expect_effect(self) -> None:
@@ -386,7 +395,7 @@ def claim_order(entry: Entry, site: CallSite) -> tuple[bool, ...]:
     its own call, and then the call that it made under other child numbers in an earlier attempt.
     """
     position = site.position
-    was_refused = bool(entry.refusal) and not entry.done
+    was_refused = bool(entry.refusal) and not entry.done and not entry.replays_refusal(site)
     is_not_hidden = not entry.is_hidden_from(site)
     is_at_other_position = entry.position != position
     is_of_other_task = without_numbers(entry.position) != without_numbers(position)

@@ -532,7 +532,7 @@ class CallMemo:
             if not candidates:
                 return self._add(site, tool, args)
             entry = min(candidates, key=lambda candidate: claim_order(candidate, site))
-            entry.repeat(site.position)
+            entry.repeat(site)
             self._in_restarted_graph.discard(entry.identity)
             return entry
 

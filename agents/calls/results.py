@@ -86,7 +86,7 @@ def of_inner_call(invocation: Invocation, attempt: Attempt, reply: Reply) -> obj
     if reply.result is None:
         if attempt.raised and is_pause(attempt.raised):
             raise attempt.raised
-        raise ToolRefused(masked_refusal(without_detail(_text_of_refusal(invocation, attempt, reply.error))))
+        raise ToolRefused(masked_refusal(without_detail(reply.error)))
 
     result = as_json(as_plain(ExternalResult.model_validate(reply.result)))
     match result:

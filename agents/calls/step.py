@@ -192,7 +192,7 @@ class StepCall:
         refusal = "" if is_pause(self._code.last.raised) else self._reply.error
         entry.answer(has_result=self._reply.result is not None, refusal=refusal)
 
-        if entry.done:
+        if entry.done or entry.replays_refusal(self._site):
             self._skip_used_answers()
 
     def _skip_used_answers(self) -> None:
@@ -219,6 +219,9 @@ class StepCall:
         """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
         transaction = self._transaction
         entry = self._entry
+        if entry.replays_refusal(self._site):
+            self._reply = Reply(error=entry.refusal)
+            return
         if entry.committed_in:
             # The run is a replay or a fork, and an earlier saga has made this call.
             self._reply = await transaction.saga(entry.committed_in).result(entry.identity)

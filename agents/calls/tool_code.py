@@ -87,69 +87,72 @@ class ToolCode:
         span = get_current_span()
 
         def run() -> BaseModel:
-            with as_current(span), self._attempting():
-                return self._record(invocation, invocation.run(step))
+            with as_current(span), self._attempting() as attempt:
+                return self._record(attempt, invocation, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), self._attempting():
-                return self._record(invocation, await invocation.arun(step))
+            with as_current(span), self._attempting() as attempt:
+                return self._record(attempt, invocation, await invocation.arun(step))
 
-        return Job(run, arun if is_async(invocation.tool.wrapped) else None)
+        # The retry of an effect waits for an attempt that still runs. A read that hangs can be left behind.
+        may_outlive_timeout = self._tool.execution.timeout is not None or step.attempt > 1
+        is_concurrent = self._tool.effect is Effect.READ and may_outlive_timeout
+        return Job(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
 
     @contextmanager
-    def _attempting(self) -> Generator[None]:
+    def _attempting(self) -> Generator[Attempt]:
         """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
-        self.last = Attempt()
+        attempt = Attempt()
+        self.last = attempt
         # A sync tool runs in its caller's thread, which may be in an ``except`` block. Python chains that error to the
         # tool's own, but it says nothing about this call.
         already_handled = sys.exception()
         try:
             with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.answers.for_attempt():
-                yield
+                yield attempt
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
-            raise self._meaning_of(error, already_handled) from None
+            raise self._meaning_of(attempt, error, already_handled) from None
 
-    def _meaning_of(self, error: Exception, already_handled: BaseException | None) -> ToolError:
+    def _meaning_of(self, attempt: Attempt, error: Exception, already_handled: BaseException | None) -> ToolError:
         """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
-        last = self.last
         declared = self._definition.declared
-        if last.returned:
+        if attempt.returned:
             # The code itself has raised nothing, and the error comes from ``_record``. The code has returned
             # ``Pending``, a refusal, or a result that does not fit its annotation.
-            last.returned = []
+            attempt.returned = []
             return error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error))
 
-        last.raised = error
+        attempt.raised = error
         if is_pause(error):
             # The tool has called ``interrupt()``, and the resumed run will run its code from the start. That is safe
             # only if the code has had no effect so far, which ``interrupts_first`` promises.
             if declared.interrupts_first or self._tool.effect is Effect.READ:
                 return NotCalled("it interrupted the run before its effect")
-            last.raised = ToolDeclarationError(
+            attempt.raised = ToolDeclarationError(
                 "it called interrupt(), and would run again from its start: if it has no effect before that, "
                 "declare interrupts_first=True"
             )
             # The step's outcome is now unknown, and a probe may find it done. The saga must still not commit, because
             # the tool's question was never answered.
-            self._transaction.fail(last.raised)
+            self._transaction.fail(attempt.raised)
         saga_id = self._transaction.remote.id
-        last.meaning = declared.tool_error(last.raised, self._definition.results, already_handled, saga_id)
-        return last.meaning
+        attempt.meaning = declared.tool_error(attempt.raised, self._definition.results, already_handled, saga_id)
+        return attempt.meaning
 
-    def _record(self, invocation: Invocation, result: object) -> BaseModel:
+    def _record(self, attempt: Attempt, invocation: Invocation, result: object) -> BaseModel:
         """Keep what the code has returned for the caller, and return the form of it that the saga stores."""
         if inspect.iscoroutine(result):
             # Its effect would come after its step has ended, or never.
             result.close()
             raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
-        self.last.returned = [result]
+        attempt.returned = [result]
         definition = self._definition
         try:
             recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
         except ToolRefused:
             # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
             # ``{"ok": False}``, is what the caller expects from the tool.
-            self.last.refused = [] if isinstance(result, Failed) else [result]
+            attempt.refused = [] if isinstance(result, Failed) else [result]
             raise
         if definition.declared.record is None:
             # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.

@@ -17,7 +17,7 @@ from functools import partial
 from types import CoroutineType, FunctionType, NoneType
 from typing import Any, TypeVar, cast
 
-from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
+from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
 from langgraph.cache.base import BaseCache, FullKey, Namespace
 from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
@@ -294,6 +294,7 @@ class _Stream:
         is_within_graph = bool(task_ids(self._config))
         if is_within_graph:
             if outer is not None:
+                options = replace(options, idempotency_key=self._own_idempotency_key(outer))
                 self._config = self._with_scope(self._config, outer.nested(options, in_graph=True))
             return None
 
@@ -313,6 +314,12 @@ class _Stream:
         context = self._options.get("context")
         start = Start(self._graph, self._input, self._config, context, self._output_keys, results, self._is_streamed)
         return Run(outer, options, start, owns=owns)
+
+    def _own_idempotency_key(self, outer: CallScope) -> str | None:
+        """The key in the config of a nested run, unless it has only inherited that of the outer run."""
+        key = configured(self._graph, self._config, "idempotency_key")
+        inherited = ensure_config().get("configurable", {}).get("idempotency_key")
+        return None if key in (None, inherited, outer.transaction.key) else str(key)
 
     def _make_thread_read_only(self) -> None:
         """Keep a dry run's made-up results out of its thread."""

@@ -44,7 +44,7 @@ from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, default_name, task_queue_of
 from countermand.saga.driven.messages import Rollback
 from countermand.saga.history.runs import all_steps
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -55,6 +55,7 @@ from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
+from countermand.tools.adapters.saga_tool import running_undo
 from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
@@ -655,6 +656,9 @@ class Countermand:
         return graph, model
 
     def _begin(self, options: TransactionOptions) -> Transaction:
+        if running_undo.get() is not None:
+            # That saga would have new keys in each attempt, and could pause or roll back without failing the undo.
+            raise ToolRefused("an undo can't run a wrapped graph or a transaction(): call the declared tools directly")
         engine = self._running_engine()
         # Async undos run on the application's loop, to which its clients are bound. Sync code has no loop.
         with suppress(RuntimeError):

@@ -12,6 +12,7 @@ Either way, the tool's declaration has converted a failure to a ``ToolError`` wh
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
@@ -21,8 +22,9 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.retries import MAX_RATE_WAIT
 from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
-from countermand.saga.pipeline.attempts import Attempts
+from countermand.saga.pipeline.attempts import Attempts, tool_of_attempt
 from countermand.saga.pipeline.spans import as_current, mark_failed, start_attempt_span
 
 Phase = Literal["started", "done", "refused", "failed"]
@@ -85,19 +87,21 @@ class Pipeline:
     async def attempt(self, request: AttemptRequest) -> AsyncGenerator[None]:
         """Run the body as one attempt. Raises ``ToolUnavailable`` at its timeout."""
         if not request.has_rate_slot:
-            await self._wait_for_rate_slot(request.tool)
+            await self.wait_for_rate_slot(request.tool)
         async with (
             self._observed(request),
             self.attempts.limited(request.tool, request.operation, request.timeout, request.start_allowance),
         ):
-            yield
+            with bound(_current, self):
+                yield
 
     async def reserve_rate_slot(self, tool: ToolSpec) -> timedelta:
         """Reserve a slot at the tool's provider, and return the time until it; zero if there is no limit."""
         reserve = self.rate_limits.get(tool.execution.provider or "")
         return timedelta() if reserve is None else await reserve()
 
-    async def _wait_for_rate_slot(self, tool: ToolSpec) -> None:
+    async def wait_for_rate_slot(self, tool: ToolSpec) -> None:
+        """Wait until the tool's provider may be called. Raises ``ToolUnavailable`` if that would take too long."""
         delay = await self.reserve_rate_slot(tool)
         if delay > MAX_RATE_WAIT:
             raise ToolUnavailable(
@@ -129,3 +133,19 @@ class Pipeline:
     async def _notify(self, request: AttemptRequest, phase: Phase) -> None:
         if self.listener and request.call and request.operation in {Operation.CALL, Operation.UNDO}:
             await self.listener(request.call, phase)
+
+
+_current: ContextVar[Pipeline | None] = ContextVar("pipeline", default=None)
+
+
+def pipeline_limiting(inner: ToolSpec) -> Pipeline | None:
+    """The pipeline in which a tool needs a rate slot if the running attempt calls it; None if it needs none.
+
+    The attempt's own slot covers all its requests to the provider of its own tool.
+    """
+    pipeline = _current.get()
+    outer = tool_of_attempt()
+    provider = inner.execution.provider
+    if pipeline is None or outer is None or provider == outer.execution.provider:
+        return None
+    return pipeline if provider in pipeline.rate_limits else None

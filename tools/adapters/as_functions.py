@@ -80,6 +80,7 @@ def as_function(tool: BaseTool) -> Function:
 async def _run_declared(tool: SagaTool, arguments: Mapping[str, object]) -> object:
     """Run a declared tool's code, and judge its outcome by its own declaration, such as its ``refusals``."""
     definition = tool.definition
+    await tool.wait_for_rate_slot()
     if tool.declaration.effect is Effect.READ:
         return await run_detached(tool.wrapped, arguments)
     if undo := running_undo.get():

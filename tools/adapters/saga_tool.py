@@ -8,6 +8,7 @@ graph calls it, LangChain runs it like any other tool. But instead of the user's
 3. The scope makes the call a step of its saga, and runs the user's code once the saga has recorded the step.
 """
 
+import asyncio
 import inspect
 import uuid
 from collections import Counter
@@ -32,6 +33,7 @@ from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.pipeline.attempts import in_thread
+from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.tools.adapters.internals import (
     WrappingTool,
     code_of,
@@ -301,6 +303,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
         if scope:
             return scope.call(invocation)
+        self._block_for_rate_slot()
         if undo := running_undo.get():
             with self._failing_undo():
                 return self.checked(invocation.run(undo.context_for(invocation)), invocation.chosen)
@@ -317,10 +320,26 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
         if scope := self._scope(config):
             return await scope.acall(invocation)
+        await self.wait_for_rate_slot()
         if undo := running_undo.get():
             with self._failing_undo():
                 return self.checked(await invocation.arun(undo.context_for(invocation)), invocation.chosen)
         return await invocation.arun(None)
+
+    async def wait_for_rate_slot(self) -> None:
+        """Keep to this tool's rate limit in a call that is part of another tool's undo or probe."""
+        if pipeline := pipeline_limiting(self.declaration):
+            await pipeline.wait_for_rate_slot(self.declaration)
+
+    def _block_for_rate_slot(self) -> None:
+        if pipeline_limiting(self.declaration) is None:
+            return
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            asyncio.run(self.wait_for_rate_slot())
+        else:
+            raise ToolRefused(f"{self.name} has a rate limit, which must not block an event loop: call it with ainvoke")
 
     def checked(self, result: object, arguments: Mapping[str, object]) -> object:
         """Return the result of a call that is part of an undo. Raises ``ToolError`` unless it is a success."""

@@ -76,7 +76,9 @@ async def worker(
     if chosen and not sagas.settings.embedded:
         shared_tools = load_tools(sagas.settings.app)
 
-    _check_provider_rates(sagas, shared_tools)
+    if not no_project:
+        # The worker of embedded servers inherits the rates of an application whose tools it does not have.
+        _check_provider_rates(sagas, shared_tools)
     # The application has an engine once it has connected. Its workers then run already, without the options below.
     if sagas._engine is not None:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)

@@ -10,7 +10,7 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 
 from countermand import Countermand, Failed, SagaRolledBack, SagaState, compensable, read_only
-from tests.support.own_graphs import Desk
+from tests.support.own_graphs import GO, Desk
 
 
 def raise_refusal() -> object:
@@ -144,3 +144,12 @@ def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Cou
     roll_back(sagas, book_flight)
 
     assert (desk.made, desk.cancelled) == (["flight"], [0])
+
+
+def test_an_undo_cannot_begin_a_saga_whose_outcome_it_would_hide(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:car"))
+    calendar = Calendar(lambda _: lambda: agent.invoke(GO))
+
+    state = roll_back(sagas, lambda: calendar.cancel("ada"))
+
+    assert (calendar.holder, state) == (None, SagaState.NEEDS_ATTENTION)

@@ -11,8 +11,9 @@ from temporalio.client import Client
 from countermand import Countermand, Execution, SagaRolledBack, SagaState, compensable, read_only
 from countermand.saga.history.requests import if_found
 from countermand.testing.servers import until
+from tests.integration.application.test_composed_tools import UNDOS, roll_back
 from tests.integration.cache.conftest import valkey
-from tests.support.own_graphs import Desk, settings_for
+from tests.support.own_graphs import Desk, settings_for, simulated_settings
 from tests.support.servers.redis_servers import RedisServer
 
 __all__ = ["valkey"]
@@ -81,3 +82,23 @@ async def test_a_call_without_a_key_is_not_in_doubt_while_it_waits(temporal_loca
             await booking
 
     assert (desk.made, rolled_back.value.report.state) == (["flight"], SagaState.COMPENSATED)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("undo", UNDOS)
+def test_a_tool_keeps_to_its_rate_within_an_undo(undo: str, tmp_path: Path) -> None:
+    arrivals: dict[str, float] = {}
+
+    @compensable(undo=lambda: None, execution=AT_BANK)
+    def refund(who: str) -> None:
+        arrivals[who] = time.monotonic()
+
+    @compensable(undo=UNDOS[undo](refund))
+    def sell(who: str) -> None:
+        arrivals[f"sold to {who}"] = time.monotonic()
+
+    settings = simulated_settings(tmp_path).model_copy(update={"provider_rates": "bank=0.5"})
+    with Countermand(name="refunds", settings=settings) as sagas:
+        roll_back(sagas, lambda: sell("ada"), lambda: sell("bob"))
+
+    assert arrivals["ada"] - arrivals["sold to bob"] > 1.9

@@ -286,3 +286,28 @@ def test_the_sandbox_asks_first(sagas: Countermand) -> None:
     graph.invoke(APPROVE, THREAD)
     # A machine without the programs of a sandbox says what it lacks.
     assert outcomes == ["hi\n"] or "docs/guides/scripts.md" in outcomes[0]
+
+
+@pytest.mark.parametrize("second", ["plaza", "ritz"], ids=["alternative", "second try"])
+def test_a_resumed_script_gets_its_earlier_refusals(sagas: Countermand, desk: Desk, second: str) -> None:
+    refusals = [ToolRefused("it is full")]
+    reasons: list[str] = []
+
+    @compensable(undo=desk.cancel, alternatives=["what"])
+    def reserve(what: str) -> dict[str, int]:
+        if refusals:
+            raise refusals.pop()
+        return desk.reserve(what)
+
+    @irreversible
+    def explain(reason: str) -> None:
+        reasons.append(reason)
+
+    fallback = f"reserve(what='{second}'); explain(reason=str(error))"
+    script = f"try: reserve(what='ritz')\nexcept RuntimeError as error: {fallback}"
+    agent = sagas.wrap(programmer([reserve, explain], script))
+    agent.invoke(GO, THREAD)
+    agent.invoke(APPROVE, THREAD)
+
+    assert desk.made == desk.booked == [second]
+    assert ["it is full" in reason for reason in reasons] == [True]

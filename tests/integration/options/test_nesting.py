@@ -47,3 +47,20 @@ async def test_a_saga_that_a_subgraphs_budget_starts_has_its_policy(tmp_path: Pa
             await agent.ainvoke(GO)
 
     assert desk.made == []
+
+
+def test_a_nested_run_may_inherit_an_idempotency_key_but_not_have_its_own(tmp_path: Path) -> None:
+    desk = Desk()
+    keyed: Any = {"configurable": {"idempotency_key": "trip"}}
+
+    with Countermand(settings=simulated_settings(tmp_path)) as sagas:
+        inner = sagas.wrap(desk.agent("book:seat"))
+
+        def node(state: object) -> object:
+            return inner.invoke(state, keyed)
+
+        with pytest.raises(CountermandError, match="idempotency_key='trip' is for a whole saga"):
+            sagas.wrap(chain(node)).invoke(GO)
+        sagas.wrap(chain(inner)).invoke(GO, keyed)
+
+    assert desk.made == desk.booked == ["seat"]

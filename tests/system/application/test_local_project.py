@@ -10,7 +10,7 @@ from pathlib import Path
 
 from langgraph.func import entrypoint
 
-from countermand import Countermand, Monitoring, compensable
+from countermand import Countermand, Execution, Monitoring, compensable
 from countermand.tools import ListedEffect
 
 async def stray_booking():
@@ -20,7 +20,7 @@ async def stray_booking():
 def book(what: str) -> None:
     Path(what).touch()
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda: None, execution=Execution(provider="insurer"))
 def insure() -> None: ...
 
 sagas = Countermand(book, insure)
@@ -35,7 +35,8 @@ def agent(request: str) -> None:
 async def test_revoke_and_reconcile_use_the_tools_of_the_project(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APP)
     (tmp_path / "langgraph.json").write_text(json.dumps({"graphs": {"travel": "./app.py:agent"}}))
-    commands = Commands(tmp_path / "state", {})
+    # The embedded workers have no tool of this provider, and must start all the same.
+    commands = Commands(tmp_path / "state", {"COUNTERMAND_PROVIDER_RATES": "insurer=50"})
     try:
         await commands.run("chat", "--session", "ada", "-m", "flight")
         assert (tmp_path / "flight").exists()
