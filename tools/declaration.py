@@ -47,6 +47,7 @@ from countermand.saga.model.types import (
     StepContext,
     Undone,
 )
+from countermand.saga.model.wording import as_one_line
 from countermand.tools.creations import with_guarded_undo
 from countermand.tools.errors import ErrorRules, got_no_answer
 from countermand.tools.functions import (
@@ -140,7 +141,7 @@ class Declaration:
             if isinstance(meaning, ToolUnavailable) and not got_no_answer(error, already_handled):
                 # This may be a bug. The texts of its causes are left out, because a wrapper may hide a secret.
                 frames = "".join(traceback.format_tb(error.__traceback__))
-                log_for_saga(f"a tool has raised {type(error).__name__}:\n{frames.rstrip()}")
+                log_for_saga(f"a tool has raised {type(error).__name__}: {as_one_line(error)}\n{frames.rstrip()}")
             raise meaning from error
 
     def _raise_if_looks_failed(
