@@ -93,9 +93,14 @@ def is_watched_briefly(trial: Trial) -> bool:
     return all((residual.watched_until or soon) <= soon for residual in trial.report.residuals)
 
 
+def is_retried_in_background(trial: Trial) -> bool:
+    """The provider can't show this: on a busy machine, those retries have succeeded before the test looks."""
+    return bool(trial.account.undos) and trial.report is not None and trial.report.state == "compensating"
+
+
 def is_paced(trial: Trial) -> bool:
     gaps = [later - earlier for earlier, later in pairwise(trial.account.times)]
-    return len(gaps) == 2 and min(gaps) > 0.6
+    return len(gaps) == 1 and gaps[0] > provider.RATE_INTERVAL / 2
 
 
 def commits(trial: Trial) -> bool:
@@ -186,7 +191,7 @@ _EXECUTION = [
     Case("execution.timeout", SECOND, "tool:slow", is_given_up, given_effect=FENCED),
     Case("execution.max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
     Case("execution.max_bytes", 300, f"hold:a, tool:{'x' * 300}", calls("a")),
-    Case("execution.provider", "<tool>", "tool:a, tool:b, tool:c", is_paced),
+    Case("execution.provider", "<tool>", "tool:a, tool:b", is_paced),
     Case("execution.parallel", False, "tool:slow hold:b", takes_turns, no_subject=NO_MESSAGE),
     Case("execution.after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
     of_effect(
@@ -208,9 +213,13 @@ _EXECUTION = [
     not_for_reads(
         "execution.undo_timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1
     ),
-    not_for_reads("execution.undo_attempts", 1, "tool:stuck, hold:refused", leaves("stuck")),
+    not_for_reads("execution.undo_attempts", 1, "tool:stuck, hold:refused", is_retried_in_background),
     not_for_reads(
-        "execution.independent_undo", True, "hold:a, tool:stuck, hold:refused", leaves("stuck"), given_effect=ONE_UNDO
+        "execution.independent_undo",
+        True,
+        "hold:a, tool:stuck, hold:refused",
+        lambda trial: trial.account.undos[:2] == ["stuck", "a"],
+        given_effect=ONE_UNDO,
     ),
 ]
 

@@ -22,7 +22,7 @@ from tests.integration.options.entry_points import (
     Trial,
     entry_points_of,
 )
-from tests.integration.options.provider import Account, accounts
+from tests.integration.options.provider import RATE_INTERVAL, Account, accounts
 from tests.integration.options.tools import FORMS, GROUPS, declare, other_tools
 from tests.support.own_graphs import simulated_settings
 
@@ -94,7 +94,11 @@ class Cell:
 
     @property
     def tool(self) -> str:
-        return f"{self.kind}_{self.form}" + ("_control" if self.is_control else "")
+        name = f"{self.kind}_{self.form}"
+        if self.case.option == "execution.provider":
+            # The cells of one tool would wait for each other's rate slots.
+            name += f"_{self.enter.__name__}"
+        return f"{name}_control" if self.is_control else name
 
     @property
     def options(self) -> dict[str, object]:
@@ -127,7 +131,7 @@ def with_controls(cells: Sequence[Cell]) -> list[Cell]:
 async def wrong_cells(case: Case, cells: Sequence[Cell], folder: Path) -> list[str]:
     """Run cells of a case, and describe those that do not end as expected."""
     accounts.update({cell.account: Account() for cell in cells})
-    rates = ",".join({f"{cell.tool}=1" for cell in cells if "execution.provider" in cell.options})
+    rates = ",".join({f"{cell.tool}={1 / RATE_INTERVAL}" for cell in cells if "execution.provider" in cell.options})
     settings = simulated_settings(folder).model_copy(update={"provider_rates": rates})
     if case.before:
         await case.before(settings, cells)

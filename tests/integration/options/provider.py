@@ -14,6 +14,9 @@ PRICE = Money(amount=100, currency="eur")
 PATIENCE = 5
 """The seconds for which a slow request waits for another one: more than a case's timeouts, less than the defaults."""
 
+RATE_INTERVAL = 16
+"""The seconds between two calls under a rate limit: far more than a busy machine needs without one."""
+
 _AT_ONCE = timedelta(milliseconds=10)
 
 
