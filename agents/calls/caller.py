@@ -49,7 +49,7 @@ class Job(Generic[T]):
         outcome: Its result or its exception.
         started: Done once the function has begun.
         threads: The pool in which an async caller calls ``run``; by default that of the caller's loop.
-        is_concurrent: Whether it runs beside the caller's thread and other jobs, so that neither has to wait for it.
+        is_concurrent: Whether it runs alongside the caller and its other jobs, so that they need not wait for it.
     """
 
     run: Callable[[], T]

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import uuid
+import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -94,7 +95,9 @@ class Cell:
 
     @property
     def tool(self) -> str:
-        name = f"{self.kind}_{self.form}"
+        # A subagent's result is untrusted if any tool of that name in the process says so, so cases share no names.
+        # The option's own name would make every error about this tool seem to name the option.
+        name = f"{self.kind}_{self.form}_{zlib.crc32(self.case.option.encode()):x}"
         if self.case.option == "execution.provider":
             # The cells of one tool would wait for each other's rate slots.
             name += f"_{self.enter.__name__}"
