@@ -59,7 +59,7 @@ PUBLIC = {
 
 UNEXPORTED = """
     Application ApprovalRequest Cause ChatModel CheckReport Confirmation Conversation Decided Declared Decorator
-    EffectOptions Ending JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase Pipeline PlanLine Prospect
+    EffectOptions Ending JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase PlanLine Prospect
     RawCall Residual ResidualStatus Revocation Saga SagaPreview SagaTool SessionState Simulator Snapshot StepPreview
     StepReport ThreadState ToolOptions Totals TransactionBlock Trial Usage Used Verdict
 """

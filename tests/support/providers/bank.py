@@ -61,7 +61,7 @@ def _price(amount: int) -> Money:
     return Money(amount=amount, currency="eur")
 
 
-def _read(account: str) -> Posted:  # noqa: ARG001 - every call names its account
+def _read(account: str, amount: int = 100) -> Posted:  # noqa: ARG001 - tests pass the same arguments to every tool
     """Read."""
     return Posted()
 
