@@ -6,6 +6,7 @@ let a parser's own message through if it could quote the value.
 
 import os
 import re
+from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Literal, Self
 from urllib.parse import urlsplit
@@ -32,7 +33,7 @@ TEST_FOLDER = "COUNTERMAND_TEST_FOLDER"
 OF_BEHAVIOUR = frozenset(
     {
         "task_queue",
-        "max_activity_retries",
+        "recovery_seconds",
         "heal_hours",
         "admission_seconds",
         "provider_rates",
@@ -299,7 +300,12 @@ class Settings(BaseSettings):
         default="",
         description="Names this version of your code, for workers and your own server. The image sets it.",
     )
-    max_activity_retries: int = Field(default=3, ge=1, le=100, description="Attempts of one tool call.")
+    recovery_seconds: float | None = Field(
+        default=None,
+        ge=0,
+        le=24 * 3600,
+        description="How long a run waits for a fault to pass before it rolls back: 30, or 600 in a batch.",
+    )
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."
     )
@@ -426,6 +432,11 @@ class Settings(BaseSettings):
     def configured_urls(self) -> dict[str, str]:
         """The URLs that were set explicitly; they take precedence over those of embedded servers."""
         return self.model_dump(include=self.model_fields_set & {"redis_url", "world_url"})
+
+    @property
+    def recovery_timeout(self) -> timedelta | None:
+        """``recovery_seconds``, as ``SagaOptions`` takes it."""
+        return None if self.recovery_seconds is None else timedelta(seconds=self.recovery_seconds)
 
     @property
     def environment(self) -> dict[str, str]:

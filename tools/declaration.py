@@ -15,6 +15,7 @@ A *kit* is one of our own sets of tools with a built-in undo: ``tools/sql/`` and
 
 import inspect
 import sys
+import time
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sized
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from pydantic import BaseModel
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
+    FaultKind,
     PartlyDone,
     ToolDeclarationError,
     ToolError,
@@ -48,8 +50,9 @@ from countermand.saga.model.types import (
     Undone,
 )
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.faults import got_no_answer
 from countermand.tools.creations import with_guarded_undo
-from countermand.tools.errors import ErrorRules, got_no_answer
+from countermand.tools.errors import ErrorRules
 from countermand.tools.functions import (
     CALL_KEY,
     UNDO_KEY,
@@ -132,10 +135,11 @@ class Declaration:
         """Convert an exception of the tool's code, which no caller will see, to the ``ToolError`` that it means."""
         # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
         already_handled = sys.exception()
+        began = time.monotonic()
         try:
             yield
         except Exception as error:
-            meaning = self.tool_error(error, results, already_handled)
+            meaning = self.tool_error(error, results, already_handled, began=began)
             if meaning is error:
                 raise
             if isinstance(meaning, ToolUnavailable) and not got_no_answer(error, already_handled):
@@ -164,7 +168,8 @@ class Declaration:
         # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
         raise ToolUnavailable(
             f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
-            "add a function that recognizes it to refusals"
+            "add a function that recognizes it to refusals",
+            kind=FaultKind.UNRECOGNIZED,
         )
 
     def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:
@@ -180,12 +185,24 @@ class Declaration:
         )
 
     def tool_error(
-        self, error: BaseException, results: Results, already_handled: BaseException | None = None, saga_id: str = ""
+        self,
+        error: BaseException,
+        results: Results,
+        already_handled: BaseException | None = None,
+        saga_id: str = "",
+        *,
+        began: float | None = None,
     ) -> ToolError:
-        """Convert an exception of the tool's code to the ``ToolError`` that its step records."""
+        """Convert an exception of the tool's code to the ``ToolError`` that its step records.
+
+        ``began`` is the ``time.monotonic()`` from before the attempt.
+        """
         if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
             return error
-        meaning = self.error_rules(already_handled, saga_id).judge(error)
+        rules = self.error_rules(already_handled, saga_id)
+        if began is not None:
+            rules = replace(rules, duration=timedelta(seconds=time.monotonic() - began))
+        meaning = rules.judge(error)
         if isinstance(meaning, PartlyDone) and meaning.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
             meaning.result = results.record(meaning.result)
@@ -214,7 +231,7 @@ def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpe
     options = declared.options
     if declared.access is not None and undo is None:
         # This is a ``restorable`` tool. Its own ``locks=`` replace the default lock.
-        tool = with_restore(tool, declared.access)
+        tool = with_restore(tool, declared.access, results)
         options = ToolOptions(locks=lock_of(bare, declared.access)) | options
     tool = with_options(tool, cost, declared.guarantees or Guarantees(), options)
     tool = replace(tool, execution=_with_default_timeouts(tool))
@@ -478,7 +495,7 @@ def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[Base
         return Probed(ProbeAnswer.NOT_LANDED)
     if answer is True:
         # The probe has found the effect, but does not know the call's result.
-        return Probed(ProbeAnswer.LANDED)
+        return Probed(ProbeAnswer.LANDED, results.record_found(None))
     return Probed(ProbeAnswer.LANDED, results.record(answer))
 
 

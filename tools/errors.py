@@ -26,20 +26,16 @@ The decision is one of these errors:
 - ``ToolRefused``: the call certainly had no effect.
 - ``PresumedRefusal``: it probably had none, as in the first case above. An undo by key runs all the same.
 - ``PartlyDone``: it had a part of its effect, which is undone.
-- ``ToolUnavailable``: its outcome is unknown.
+- ``ToolUnavailable``: its outcome is unknown. Its ``kind`` says how the saga recovers (``saga/pipeline/faults.py``).
 
 Throughout, ``raised`` is the exception that the tool has raised, and ``error`` is the cause that ``_unwrap`` has found.
 """
 
-import socket
-import ssl
 import sys
-from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from http import HTTPStatus
 from json import JSONDecodeError
-from typing import Any, cast
 
 from pydantic import ValidationError
 from temporalio.exceptions import TemporalError
@@ -56,10 +52,21 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.options import Guarantees
-from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
-
-_NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
+from countermand.saga.pipeline.faults import (
+    cause_of,
+    causes,
+    classify,
+    got_no_answer,
+    has_content_blocks,
+    is_network_failure,
+    is_of_read_request,
+    is_server_error,
+    is_tool_exception,
+    retry_after_of,
+    status_of,
+    was_never_sent,
+)
 
 # A tool may raise these after its effect too, so no message suggests declaring them. The first group means only these
 # very classes, since a provider's own errors derive from them. The second group includes subclasses.
@@ -87,6 +94,7 @@ class ErrorRules:
         already_handled: The exception that the caller was handling when the attempt began. Python makes it the
             context of whatever the tool raises, although it has caused nothing.
         saga_id: For the log, the saga of a call whose code runs outside an activity.
+        duration: How long the attempt took.
     """
 
     refusals: tuple[type[Exception], ...] | None
@@ -96,6 +104,7 @@ class ErrorRules:
     forwards: bool = False
     already_handled: BaseException | None = None
     saga_id: str = ""
+    duration: timedelta = timedelta.max
 
     def judge(self, raised: BaseException) -> ToolError:
         """Return the ``ToolError`` that says what an exception means for its step.
@@ -107,10 +116,8 @@ class ErrorRules:
             return self._judge_part(raised, error)
         if isinstance(error, ToolRefused) or self._is_answer_to_read(raised):
             return ToolRefused(str(raised))
-        if _is_rate_limit(error):
-            repeat = self._repeat_after_rate_limit(raised, error)
-            if repeat is not None:
-                return repeat
+        if retry := self._retry_after_rejection(raised, error):
+            return retry
         if self._is_declared(error):
             return ToolRefused(str(raised))
         if self._is_presumed(error):
@@ -122,9 +129,9 @@ class ErrorRules:
         error = self._unwrap(raised)
         if self.is_read or isinstance(error, CountermandError):
             return ""
-        if _is_rate_limit(error):
+        if _is_rate_limit(error) or was_never_sent(error, self.already_handled):
             # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was turned away.
-            if not self.guarantees.idempotent and not _answers_a_read(error):
+            if not self.guarantees.idempotent and not is_of_read_request(error):
                 return _ADVISE_SINGLE_WRITE
         elif kind := self._type_to_declare(raised, error):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
@@ -138,47 +145,53 @@ class ErrorRules:
         """Find the error to judge: the first one in the chain of causes that is more than a wrapper."""
         chain = list(causes(raised, self.already_handled))
         for error in chain:
-            if not _is_tool_exception(error):
+            if not is_tool_exception(error):
                 return error
             # A ``ToolException`` of a class in ``refusals`` counts as it is, whatever its cause. But an MCP adapter has
             # one class for the server's errors and for its own timeouts, which have a cause. Declaring that class must
             # not turn a timeout into a refusal.
-            if self._is_declared(error) and not _has_content_blocks(error):
+            if self._is_declared(error) and not has_content_blocks(error):
                 return error
         return chain[-1]
 
     def _is_answer_to_read(self, raised: BaseException) -> bool:
         """Whether the model should get the error of a read. A read has no effect: the only other choice is a retry."""
-        return self.is_read and _is_tool_exception(raised) and not got_no_answer(raised, self.already_handled)
+        return self.is_read and is_tool_exception(raised) and not got_no_answer(raised, self.already_handled)
 
-    def _repeat_after_rate_limit(self, raised: BaseException, error: BaseException) -> ToolError | None:
-        """After HTTP 429, the error that makes the saga try the call again; None if that could repeat a write."""
-        if self.guarantees.single_write and not _answers_a_read(error):
-            # The tool's only write was turned away. With ``busy``, the saga waits and makes the call again.
-            return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=_retry_after(error))
-        if self.guarantees.idempotent:
-            # Even if the type is declared: with a key, another attempt is safe, and may succeed.
-            return self._unknown(raised, error)
+    def _retry_after_rejection(self, raised: BaseException, error: BaseException) -> ToolError | None:
+        """The error that has a call resent after HTTP 429 or a network error; None if the other rules decide."""
+        if _is_rate_limit(error):
+            if self.guarantees.single_write and not is_of_read_request(error):
+                retry_after = retry_after_of(error, self.already_handled)
+                return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after)
+            # Even if the type is declared: a key or a probe makes another attempt safe, and that may succeed.
+            can_resend = self.guarantees.idempotent or self.has_probe or self.is_read
+            return self._unknown(raised, error) if can_resend else None
+
+        is_unsent_write = self.guarantees.single_write and was_never_sent(error, self.already_handled)
+        is_declared_outage = is_network_failure(error) and self._is_declared(error)
+        if is_unsent_write or is_declared_outage:
+            return PresumedRefusal(str(raised) or "its provider can't be reached", busy=True)
         return None
 
     def _is_declared(self, error: BaseException) -> bool:
         """Whether ``refusals`` covers an error. It never covers one that itself says that there may be an effect."""
-        if isinstance(error, ToolUnavailable | PartlyDone) or _is_server_error(error):
+        if isinstance(error, ToolUnavailable | PartlyDone) or is_server_error(error):
             return False
         return isinstance(error, self.refusals or ())
 
     def _is_presumed(self, error: BaseException) -> bool:
         """Whether an unwrapped error is a ``ToolException`` by which the tool itself has turned the call down."""
-        if not _is_tool_exception(error) or self.refusals == ():
+        if not is_tool_exception(error) or self.refusals == ():
             return False
         if self._is_from_server(error):
             # A server reports every exception in this form, also one after the effect.
             return False
-        return not _is_server_error(error) and not _is_rate_limit(error)
+        return not is_server_error(error) and not _is_rate_limit(error)
 
     def _is_from_server(self, error: BaseException) -> bool:
         """Whether a ``ToolException`` only passes on the answer of a server, such as an MCP server."""
-        return self.forwards or _has_content_blocks(error)
+        return self.forwards or has_content_blocks(error)
 
     def _judge_part(self, raised: BaseException, error: PartlyDone) -> PartlyDone:
         """Decide whether the part that the error names is all that the call has done.
@@ -187,7 +200,7 @@ class ErrorRules:
         """
         if isinstance(error, AtLeastPartlyDone):
             return AtLeastPartlyDone(str(raised), result=error.result)
-        cause = _cause_of(error, self.already_handled)
+        cause = cause_of(error, self.already_handled)
         if cause is None or self._means_no_effect(cause):
             return PartlyDone(str(raised), result=error.result)
         # The usual advice after HTTP 429 is ``single_write``, whose retry would repeat the part that is done.
@@ -203,13 +216,14 @@ class ErrorRules:
         # pydantic's own text quotes the values that it has rejected.
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
         message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised), self.saga_id)
-        return ToolUnavailable(message, retry_after=_retry_after(error))
+        kind = classify(raised, self.already_handled, duration=self.duration)
+        return ToolUnavailable(message, retry_after=retry_after_of(raised, self.already_handled), kind=kind)
 
     def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
         """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""
         if got_no_answer(raised, self.already_handled):
             return None
-        if _is_tool_exception(error):
+        if is_tool_exception(error):
             # For an MCP server's error, suggest ``ToolException`` itself: the adapter's own subclass is private.
             return _tool_exception() if self._is_from_server(error) else None
         if status_of(error) is not None:
@@ -240,125 +254,10 @@ def _full_name(kind: type) -> str:
     return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
 
 
-# Wrappers and their causes.
-
-
-def _is_tool_exception(error: BaseException) -> bool:
-    """Whether an error is LangChain's ``ToolException``, or of a subclass."""
-    kind = _tool_exception()
-    return kind is not None and isinstance(error, kind)
-
-
 def _tool_exception() -> type[Exception] | None:
     # Importing LangChain takes a second. If nothing has imported it, nothing can have raised its exception.
     return getattr(sys.modules.get("langchain_core.tools.base"), "ToolException", None)
 
 
-def _cause_of(error: BaseException, already_handled: BaseException | None) -> BaseException | None:
-    """The error that has led to this one. ``from None`` only hides it from tracebacks, so it still counts."""
-    if error.__cause__ is not None:
-        return error.__cause__
-    wrapped = [argument for argument in error.args if isinstance(argument, BaseException)]
-    if wrapped and _is_tool_exception(error):
-        # ``raise ToolException(last_error)`` after a loop of retries, where Python has set no context.
-        return wrapped[0]
-    if error.__context__ is already_handled:
-        return None
-    return error.__context__
-
-
-def causes(error: BaseException, already_handled: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error, its cause, the cause of that, and so on."""
-    seen: set[int] = set()
-    current: BaseException | None = error
-    while current is not None and id(current) not in seen:
-        yield current
-        seen.add(id(current))
-        current = _cause_of(current, already_handled)
-
-
-def got_no_answer(error: BaseException, already_handled: BaseException | None) -> bool:
-    """Guess whether a timeout, a broken connection or a server error is behind an error.
-
-    False proves nothing. So this never decides about an effect: it only has a read retried, and chooses the advice.
-    """
-    for cause in causes(error, already_handled):
-        if isinstance(cause, (ToolUnavailable, *_NETWORK_ERRORS)) or _is_server_error(cause):
-            return True
-        if _field(cause, "request") is not None and status_of(cause) is None:
-            # An HTTP client has a request without a response.
-            return True
-        if _field(cause, "connection_invalidated") is True:  # SQLAlchemy
-            return True
-        if _has_content_blocks(cause) and cause.__cause__ is not None:
-            # An MCP adapter reports its own failure, not the server's answer.
-            return True
-    return False
-
-
-# The typed fields of errors. Each client has its own names for them.
-
-
-def status_of(error: BaseException) -> int | None:
-    """The HTTP status that this very error carries, if any."""
-    places = (
-        ("status_code",),
-        ("status",),
-        ("http_status",),
-        ("response", "status_code"),
-        ("response", "status"),
-        ("response", "http_status"),
-        ("response", "ResponseMetadata", "HTTPStatusCode"),
-    )
-    for place in places:
-        status = _field(error, *place)
-        if isinstance(status, int):
-            return int(status)
-    return None
-
-
-def _retry_after(error: BaseException) -> timedelta | None:
-    """How long the provider asks to wait, if it does."""
-    if isinstance(error, ToolUnavailable):
-        return error.retry_after
-    for place in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
-        headers: Any = _field(error, *place)
-        if not hasattr(headers, "items"):
-            continue
-        for name, value in headers.items():
-            if str(name).lower() == "retry-after":
-                return parse_retry_after(str(value))
-    return None
-
-
-def _is_server_error(error: BaseException) -> bool:
-    status = status_of(error)
-    return status is not None and status >= HTTPStatus.INTERNAL_SERVER_ERROR
-
-
 def _is_rate_limit(error: BaseException) -> bool:
     return status_of(error) == HTTPStatus.TOO_MANY_REQUESTS
-
-
-def _answers_a_read(error: BaseException) -> bool:
-    """Whether the failed request only reads. Its error then says nothing about a write that the tool sent before."""
-    places = (("request", "method"), ("response", "request", "method"), ("request_info", "method"))
-    return any(_field(error, *place) in ("GET", "HEAD", "OPTIONS") for place in places)
-
-
-def _has_content_blocks(error: BaseException) -> bool:
-    """Whether an error has its content as a list of blocks, as MCP sends it."""
-    return isinstance(_field(error, "tool_content"), list)
-
-
-def _field(value: object, *path: str) -> object:
-    """Follow attributes and keys; None if one is missing."""
-    for name in path:
-        if isinstance(value, Mapping):
-            value = cast("Mapping[str, object]", value).get(name)
-            continue
-        try:
-            value = getattr(value, name)
-        except Exception:  # noqa: BLE001 - httpx raises RuntimeError for a request that is not set
-            return None
-    return value

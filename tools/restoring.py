@@ -47,11 +47,12 @@ from countermand.tools.objects import (
     pick,
     value_of,
 )
+from countermand.tools.results import Results
 
 
-def with_restore(tool: ToolSpec, access: Access) -> ToolSpec:
+def with_restore(tool: ToolSpec, access: Access, results: Results) -> ToolSpec:
     """Give a tool the undo and the probe of ``restorable``. Raises ``ToolDeclarationError``."""
-    restorer = _Restorer(tool, access)
+    restorer = _Restorer(tool, access, results)
     return replace(
         tool,
         undo=restorer.undo,
@@ -85,7 +86,8 @@ def lock_of(tool: ToolSpec, access: Access) -> str:
 class _Restorer:
     """The functions of one ``restorable`` tool."""
 
-    def __init__(self, tool: ToolSpec, access: Access) -> None:
+    def __init__(self, tool: ToolSpec, access: Access, results: Results) -> None:
+        self._results = results
         self._reader = Reader(tool, access)
         self._access = access
         offered = {*self._reader.arguments, *OF_CALL}
@@ -186,14 +188,47 @@ class _Restorer:
         return Snapshot(before=pick(before, changed), after=ours, has_after=True)
 
     async def probe(self, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-        """Tell by the object's current value whether a call has landed. A mix of old and new values is unknown."""
+        """Tell by the object's current value whether a call has landed. That value is then the call's result."""
         if call.snapshot is None:
             return Probed(ProbeAnswer.UNKNOWN)
         current = await self._current_fields(call, args)
         change = await self._change(call, args, call.snapshot, current)
         if change.is_gone(current):
+            # Also if the object had the intended value before: the request may still arrive, and revert a later change.
             return Probed(ProbeAnswer.NOT_LANDED)
-        return Probed(ProbeAnswer.LANDED if change.is_intact(current) else ProbeAnswer.UNKNOWN)
+
+        if call.snapshot.has_after:
+            answer = ProbeAnswer.LANDED if change.is_intact(current) else ProbeAnswer.UNKNOWN
+        else:
+            answer = await self._compare_with_intent(call, args, call.snapshot.before, current)
+        if answer is not ProbeAnswer.LANDED:
+            return Probed(answer)
+        return Probed(answer, self._results.record_found(current and current.get(WHOLE, current)))
+
+    async def _compare_with_intent(
+        self, call: StepContext, args: BaseModel, before: JsonObject | None, current: JsonObject | None
+    ) -> ProbeAnswer:
+        """Judge an object that has changed since an unanswered call began.
+
+        Say the call was to change the title from "a" to "b", and the body from "x" to "y"::
+
+            title    body
+            "b"      "y"     landed
+            "b"      "x"     incomplete: the same call would set the rest
+            "c"      "y"     unknown: a person has set the title, before the call or after it
+        """
+        if current is None:
+            return ProbeAnswer.LANDED if self._access.deletes else ProbeAnswer.UNKNOWN
+        intended = await self._intended(call, args, before or current)
+        to_change = differing_fields(pick(before, intended), intended)
+        missing = differing_fields(pick(current, intended), intended)
+        if not to_change:
+            return ProbeAnswer.UNKNOWN
+        if not missing:
+            return ProbeAnswer.LANDED
+        are_missing_untouched = not differing_fields(pick(before, missing), pick(current, missing))
+        has_landed_in_part = before is not None and are_missing_untouched and len(missing) < len(to_change)
+        return ProbeAnswer.INCOMPLETE if has_landed_in_part else ProbeAnswer.UNKNOWN
 
     async def undo(self, call: StepContext, args: BaseModel, _result: BaseModel | None) -> Undone:
         """Restore the fields that the call has changed, unless somebody else has changed them since."""

@@ -17,7 +17,7 @@ from itertools import starmap
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
-from pydantic import BaseModel
+from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
 
 from countermand.saga.model.errors import ToolRefused
@@ -62,6 +62,16 @@ class Results:
     def record(self, value: object) -> BaseModel:
         """Convert a function's return value to the model that the saga records."""
         return self.model.model_validate(value)
+
+    def record_found(self, found: JsonValue) -> BaseModel | None:
+        """Record a call that has had its effect, and whose own result was lost. None if its caller needs that result.
+
+        ``found`` is the call's object as it was read, or None if there is none.
+        """
+        try:
+            return self.model.model_validate(found)
+        except ValidationError:
+            return None
 
     def schema(self) -> JsonObject:
         """The JSON schema of a recorded result, from which a dry run makes one up."""

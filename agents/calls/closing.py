@@ -184,7 +184,7 @@ async def _send_end(transaction: Transaction, cause: Cause | None, error: BaseEx
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
             ending = remote.end(cause, transaction.answer, decisions)
-            await transaction.showing_undos(ending, caller, expects_rollback=lambda: cause is not None)
+            await transaction.showing_progress(ending, caller, is_delayed=lambda: cause is not None)
     except CountermandError as problem:
         if error is None or isinstance(error, Exception):
             # Raised in place of the run's own error, which would not say that effects may remain.

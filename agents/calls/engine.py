@@ -16,6 +16,7 @@ commit.
 
 import asyncio
 import contextvars
+import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
@@ -71,6 +72,9 @@ T = TypeVar("T")
 _CONCURRENT_CALLS = 10_000
 """No limit in practice: the activity of a call only waits for its caller."""
 
+_SLOW_CALL = 5.0
+"""Seconds after which a call may be waiting for a fault to pass that this process has not seen, such as a timeout."""
+
 
 class Handoff:
     """Passes each attempt at one call from its activity back to the caller.
@@ -98,6 +102,7 @@ class Handoff:
         self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False
+        self._sent = time.monotonic()
         # The saga numbers the activities of one call from 0, as ``StepInput.sending``. This is the newest one accepted.
         self._newest_sending = -1
         self.only_evidence: LateResult | None = None
@@ -106,6 +111,13 @@ class Handoff:
     def is_running(self) -> bool:
         """Whether the caller is running the tool's code."""
         return any(attempt.outcome.running() for attempt in self._attempts)
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether an attempt has failed, or the call is taking long, so that its saga may have progress to show."""
+        outcomes = [attempt.outcome for attempt in self._attempts if attempt.outcome.done()]
+        has_failed = any(outcome.cancelled() or outcome.exception() for outcome in outcomes)
+        return has_failed or time.monotonic() - self._sent > _SLOW_CALL
 
     def receive(self, step: StepInput) -> bool:
         """Note an activity of the call, and return whether it may make the call.
@@ -131,6 +143,9 @@ class Handoff:
         if self._closed:
             raise NotCalled(CALLER_LEFT)
         attempt = replace(self._attempt(step), threads=threads_of_attempt())
+        if self.is_running:
+            # Only a call that is safe to repeat is retried while an attempt hangs. The retry must not wait behind it.
+            attempt = replace(attempt, is_concurrent=True)
         self._attempts.append(attempt)
         self._caller.offer(attempt)
         return await await_call(attempt.outcome, attempt.started)
@@ -205,11 +220,7 @@ class ToolActivities:
         # An activity with ``if_lost`` may make the call only if the previous one never arrived (``Handoff.receive``).
         # Without the handoff we can't know that, so such an activity gets the second error below.
         if handoff is None and not step.if_lost:
-            # The caller no longer waits. That is a refusal only if no earlier attempt can have had the effect. A step
-            # is ``repeated`` if it was attempted before a reset of its workflow.
-            is_first_attempt = activity.info().attempt == 1 and not step.repeated
-            error_type = REFUSED if is_first_attempt else UNAVAILABLE
-            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=error_type, non_retryable=True)
+            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
         if handoff is None or not handoff.receive(step):
             raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
         return handoff

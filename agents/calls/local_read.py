@@ -1,14 +1,17 @@
 """Runs a read in its graph's process, without a round trip to its saga.
 
-Each attempt goes through the same pipeline as a step's. Temporal retries a step, and this module retries a local read,
+Each attempt goes through the same pipeline as a step's. The saga retries a step, and this module retries a local read,
 with the same limits.
 """
 
 import asyncio
 import sys
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 
 from langgraph.errors import GraphBubbleUp
@@ -19,7 +22,7 @@ from countermand.agents.calls.caller import Caller, SyncCaller
 from countermand.agents.calls.tool_code import Attempt
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import CountermandError, ToolError, ToolRefused, ToolUnavailable
-from countermand.saga.model.retries import FIRST_RETRY_PAUSE, LONGEST_RETRY_PAUSE
+from countermand.saga.model.retries import MIN_ATTEMPTS, SHORT_WAIT, backoff
 from countermand.saga.model.toolset import bound
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.pipeline import AttemptRequest, Operation
@@ -36,6 +39,32 @@ def note_possible_effect() -> None:
     """
     for read in _running_reads.get():
         read.is_repeatable = False
+
+
+@dataclass
+class _Retries:
+    """Counts the failed attempts at a read, and decides whether another follows."""
+
+    recovery_timeout: timedelta
+    max_attempts: int | None
+    _attempts: int = 0
+    _first_fault: float | None = None
+
+    def pause_after(self, error: ToolError) -> timedelta | None:
+        """Note a failed attempt, and return the time until the next one; None if there is none."""
+        self._attempts += 1
+        if not isinstance(error, ToolUnavailable) or self._attempts == self.max_attempts:
+            return None
+        self._first_fault = self._first_fault or time.monotonic()
+        time_left = self.recovery_timeout - timedelta(seconds=time.monotonic() - self._first_fault)
+        if self._attempts < MIN_ATTEMPTS:
+            time_left = max(time_left, SHORT_WAIT)
+        elif not error.kind.is_transient or time_left <= timedelta():
+            return None
+
+        if error.retry_after is None:
+            return min(backoff(self._attempts - 1, self.recovery_timeout), time_left)
+        return error.retry_after if error.retry_after <= time_left else None
 
 
 class LocalRead:
@@ -89,13 +118,13 @@ class LocalRead:
         """Make attempts until one has a final outcome, and leave that in ``_last``."""
         engine = self._transaction.engine
         request = AttemptRequest(self._tool, Operation.CALL, self._tool.execution.timeout)
-        attempts_left = self._tool.execution.max_attempts or engine.options.max_attempts
-        pause = FIRST_RETRY_PAUSE
+        # The options of a served run are its saga's, since a batch's line has a later deadline.
+        options = self._transaction.remote.start.options if self._transaction.served else engine.options
+        retries = _Retries(options.recovery_time, self._tool.execution.max_attempts or options.max_attempts)
         await engine.prepare_rate_limit(self._tool)
 
         while True:
             self._last = Attempt()
-            attempts_left -= 1
             try:
                 with as_current(self._transaction.span):
                     async with engine.activities.pipeline.attempt(request):
@@ -103,13 +132,13 @@ class LocalRead:
             except ToolError as error:
                 # A thread that has timed out may still write to its own ``Attempt``.
                 self._last = Attempt(raised=self._last.raised or error, meaning=error)
-                if not (isinstance(error, ToolUnavailable) and attempts_left and self.is_repeatable):
+                is_wanted = self.is_repeatable and not self._transaction.is_finished
+                pause = retries.pause_after(error) if is_wanted else None
+                if pause is None:
                     return
-                delay = error.retry_after or pause
             else:
                 return
-            await asyncio.sleep(delay.total_seconds())
-            pause = min(2 * pause, LONGEST_RETRY_PAUSE)
+            await asyncio.sleep(pause.total_seconds())
 
     @contextmanager
     def _classified(self, attempt: Attempt) -> Generator[None]:

@@ -35,10 +35,10 @@ from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.types import Effect, Frozen, JsonObject, StepContext
 from countermand.saga.model.values import EXACT_VALUE, map_texts, well_formed
+from countermand.saga.pipeline.faults import causes, got_no_answer, status_of
 from countermand.tools.adapters.internals import code_of, is_async
 from countermand.tools.adapters.results import AnyResults, as_json
 from countermand.tools.adapters.saga_tool import DECLARED, Invocation
-from countermand.tools.errors import causes, got_no_answer, status_of
 from countermand.tools.functions import hints_of
 from countermand.tools.results import result_type
 

@@ -311,8 +311,12 @@ class RemoteSaga:
         calls = self._calls.copy()
         for handoff in calls:
             handoff.close()
-        for answered in calls.values():
-            await answered.wait()
+        replies = asyncio.gather(*(answered.wait() for answered in calls.values()))
+        while calls and not await _is_done_within(replies, _POLL):
+            # The saga may be waiting for a fault to pass, to make an attempt that nobody needs any more.
+            with suppress(CountermandError, WorkflowFailureError):
+                await self._request(lambda driven: driven.stop_recoveries())
+            await _is_done_within(replies, _CHECK_EVERY)
 
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()

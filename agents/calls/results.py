@@ -25,11 +25,14 @@ from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import without_detail
-from countermand.tools.adapters.results import ExternalResult, as_json, as_plain
+from countermand.tools.adapters.results import ExternalResult, as_json, as_plain, is_lost
 from countermand.tools.adapters.saga_tool import Invocation, message_in, text_of
 
+_RESULT_LOST = "The call has succeeded, but its response was lost. Do not repeat it."
+"""What a model reads in place of such a result. The object that was found may have text that it must not trust."""
 
-def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> object:
+
+def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool, by_model: bool) -> object:
     """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
     definition = invocation.tool.definition
     call_id = invocation.call_id
@@ -39,6 +42,8 @@ def restored(invocation: Invocation, recorded: JsonObject, *, dry_run: bool) -> 
     if definition.tool.outbox:
         # A queued call has not run yet, and so has no result of the tool's own type.
         return _as_content(invocation, recorded if call_id else Queued())
+    if by_model and is_lost(recorded):
+        return _as_content(invocation, _RESULT_LOST)
     if call_id and runs_on_worker(definition.tool) and definition.tool.result is not ExternalResult:
         # The record is the JSON of the result's pydantic model, which is all that a language model needs.
         return recorded
@@ -88,6 +93,8 @@ def of_inner_call(invocation: Invocation, attempt: Attempt, reply: Reply) -> obj
             raise attempt.raised
         raise ToolRefused(masked_refusal(without_detail(reply.error)))
 
+    if is_lost(reply.result):
+        return _as_content(invocation, _RESULT_LOST)
     result = as_json(as_plain(ExternalResult.model_validate(reply.result)))
     match result:
         case [content, _artifact] if _returns_pair(invocation):

@@ -264,7 +264,9 @@ class StepCall:
             # The code has run in this process, so the caller gets the very object, and not a copy from its record.
             return attempt.returned[0]
         try:
-            return results.restored(self._invocation, reply.result, dry_run=transaction.options.dry_run)
+            return results.restored(
+                self._invocation, reply.result, dry_run=transaction.options.dry_run, by_model=self._by_model
+            )
         except ToolError as error:
             # The call had its effect. A graph that handles this error would take it for failed, and make another.
             transaction.fail(error)
@@ -362,10 +364,8 @@ class StepCall:
         handoff = Handoff(invocation.tool.definition, self._code.context, caller, partial(self._code.job, invocation))
         with transaction.memo.sending() as notes:
             call = transaction.remote.call(request.model_copy(update={"notes": notes}), handoff, transaction.decisions)
-            # If the tool fails, the saga may roll back before it replies.
-            reply = await transaction.showing_undos(
-                call, caller, expects_rollback=lambda: self._code.last.raised is not None
-            )
+            # If the tool fails, the saga may recover or roll back before it replies.
+            reply = await transaction.showing_progress(call, caller, is_delayed=lambda: handoff.is_delayed)
 
         if self._code.answers.places:
             # The tool's code has called ``interrupt()``. A repeat won't run that code, and must skip its answers.
@@ -449,6 +449,7 @@ class StepCall:
             agent=self._agent,
             shares_task=shares_task and answer is not None,
             waited_for_locks=stalled,
+            can_pause=self._task.resumable_id is not None,
             policy=self._policy_to_send(),
             new_names=name_index.new_names(),
         )
@@ -566,8 +567,9 @@ class StepCall:
         # The URL is a page on which the provider waits for the user, as for the confirmation of a payment.
         needs_user = bool(pending.url)
         may_take_long = pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
-        # A served run always gives up its worker, since its turn starts another run by itself.
-        should_pause = transaction.served is not None or needs_user or may_take_long
+        # A served run always gives up its worker, since its turn starts another run by itself. A call that is being
+        # recovered is answered as pending only once its caller has waited for long enough.
+        should_pause = transaction.served is not None or needs_user or may_take_long or pending.is_recovery
         task_id = self._task.resumable_id
         if should_pause and task_id is not None and not self._would_repeat_undeclared():
             raise await self._suspension(Interrupt.from_ns(shown, task_id))

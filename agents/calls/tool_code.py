@@ -6,6 +6,7 @@ object that the function has returned, or its own exception. If the code has run
 
 import inspect
 import sys
+import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -19,6 +20,7 @@ from countermand.agents.calls.caller import Job
 from countermand.agents.calls.langgraph_internals import Answers, is_pause
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import (
+    FaultKind,
     NotCalled,
     ToolDeclarationError,
     ToolError,
@@ -94,7 +96,7 @@ class ToolCode:
             with as_current(span), self._attempting() as attempt:
                 return self._record(attempt, invocation, await invocation.arun(step))
 
-        # The retry of an effect waits for an attempt that still runs. A read that hangs can be left behind.
+        # A read that hangs can be left behind.
         may_outlive_timeout = self._tool.execution.timeout is not None or step.attempt > 1
         is_concurrent = self._tool.effect is Effect.READ and may_outlive_timeout
         return Job(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
@@ -107,20 +109,27 @@ class ToolCode:
         # A sync tool runs in its caller's thread, which may be in an ``except`` block. Python chains that error to the
         # tool's own, but it says nothing about this call.
         already_handled = sys.exception()
+        began = time.monotonic()
         try:
             with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.answers.for_attempt():
                 yield attempt
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
-            raise self._meaning_of(attempt, error, already_handled) from None
+            raise self._meaning_of(attempt, error, already_handled, began) from None
 
-    def _meaning_of(self, attempt: Attempt, error: Exception, already_handled: BaseException | None) -> ToolError:
+    def _meaning_of(
+        self, attempt: Attempt, error: Exception, already_handled: BaseException | None, began: float
+    ) -> ToolError:
         """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
         declared = self._definition.declared
         if attempt.returned:
             # The code itself has raised nothing, and the error comes from ``_record``. The code has returned
             # ``Pending``, a refusal, or a result that does not fit its annotation.
             attempt.returned = []
-            return error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error))
+            return (
+                error
+                if isinstance(error, ToolError)
+                else ToolUnavailable(as_one_line(error), kind=FaultKind.UNRECOGNIZED)
+            )
 
         attempt.raised = error
         if is_pause(error):
@@ -136,7 +145,9 @@ class ToolCode:
             # the tool's question was never answered.
             self._transaction.fail(attempt.raised)
         saga_id = self._transaction.remote.id
-        attempt.meaning = declared.tool_error(attempt.raised, self._definition.results, already_handled, saga_id)
+        attempt.meaning = declared.tool_error(
+            attempt.raised, self._definition.results, already_handled, saga_id, began=began
+        )
         return attempt.meaning
 
     def _record(self, attempt: Attempt, invocation: Invocation, result: object) -> BaseModel:

@@ -46,7 +46,7 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan, runs_on_worker
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.pipeline.spans import traceparent_of, tracer
@@ -60,8 +60,9 @@ ErrorT = TypeVar("ErrorT", bound=Exception)
 
 logger = logging.getLogger("countermand")
 
-_UNDO_POLL = 0.2
-"""Seconds between two queries of a rollback whose undos a stream shows."""
+_FIRST_POLL = 0.2
+_LONGEST_POLL = 1.0
+"""Seconds between two queries of a saga whose progress a stream shows."""
 
 
 @dataclass(frozen=True)
@@ -111,12 +112,18 @@ class Served:
         continues: Whether the run starts from a checkpoint of an earlier run of its turn.
         is_lost: Whether the saga has given this run up, or will. The run must then leave the saga to the next run.
         undeclared: By the path of their task, the undeclared tools that a later run would call again.
+        waits_for_model: Whether another run follows if this one fails because its model is unavailable.
+        model_outages: The transient errors of the run's model calls. The graph may have handled them.
+        failed_by_outage: Whether one of these has ended the run, which leaves its saga to the next run.
     """
 
     name: str
     continues: bool = False
     is_lost: bool = False
     undeclared: dict[str, str] = field(default_factory=dict[str, str])
+    waits_for_model: bool = False
+    model_outages: list[BaseException] = field(default_factory=list[BaseException])
+    failed_by_outage: bool = False
 
 
 Begin = Callable[[TransactionOptions], "Transaction"]
@@ -195,6 +202,7 @@ class Transaction:
         self.model_calls = 0
         self.save_reads: Work[None] | None = None
 
+        self._shown_recoveries: set[PendingStep] = set()
         # The tools that were prepared for a step.
         self._tools: dict[str, Definition] = {}
         # None until the ``principal`` option was applied. ``remote.start`` has a default principal even before that.
@@ -461,24 +469,36 @@ class Transaction:
                 pause = Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
                 await self.remote.pause(pause)
 
-    async def showing_undos(self, request: Awaitable[T], caller: Caller, *, expects_rollback: Callable[[], bool]) -> T:
-        """Wait for a request to the saga, and meanwhile show its undos in the run's stream as they happen.
+    async def showing_progress(self, request: Awaitable[T], caller: Caller, *, is_delayed: Callable[[], bool]) -> T:
+        """Wait for a request to the saga, and meanwhile show its recoveries and undos in the run's stream.
 
-        The reply comes only when the whole rollback is done, so we poll the saga while a rollback is expected.
+        The reply comes only when these are over, so we poll the saga while it may be busy with them.
         """
 
         async def poll() -> None:
+            pause = _FIRST_POLL
             while self.shown_undos is not None:
-                await asyncio.sleep(_UNDO_POLL)
-                if expects_rollback():
-                    with suppress(CountermandError):  # In an outage, the request itself raises.
-                        self.show_undos(await self.remote.status(), caller)
+                await asyncio.sleep(pause)
+                if not is_delayed():
+                    continue
+                with suppress(CountermandError):  # In an outage, the request itself raises.
+                    report = await self.remote.status()
+                    self._show_recoveries(report, caller)
+                    self.show_undos(report, caller)
+                    pause = _FIRST_POLL if report.state is SagaState.COMPENSATING else min(2 * pause, _LONGEST_POLL)
 
         polling = asyncio.create_task(poll())
         try:
             return await request
         finally:
             polling.cancel()
+
+    def _show_recoveries(self, report: SagaReport, caller: Caller) -> None:
+        """Send an event to the run's stream for each call that has begun to wait for a fault to pass."""
+        for pending in report.pending:
+            if pending.is_recovery and pending not in self._shown_recoveries:
+                self._shown_recoveries.add(pending)
+                caller.send({"countermand": "pending", "saga": report.id, "pending": pending.model_dump(mode="json")})
 
     def show_undos(self, report: SagaReport, caller: Caller) -> None:
         """Send an event to the run's stream for each finished undo that it has not shown yet, in the undos' order."""

@@ -31,6 +31,7 @@ from countermand.agents.models.names import reports_finish_reason
 from countermand.saga.driven.messages import ModelDecision, ModelRequest
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import well_formed
+from countermand.saga.pipeline.faults import classify
 
 MODEL_NAME = "countermand_model"
 """The entry of a call's metadata with the name by which a turn has chosen the model."""
@@ -117,6 +118,9 @@ class _ModelWatcher(BaseCallbackHandler):
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if call := self._calls.pop(run_id, None):
             self._malformed.stream_failed(call.chunks)
+        served = self._transaction.served
+        if served is not None and classify(error).is_transient:
+            served.model_outages.append(error)
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:

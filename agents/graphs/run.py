@@ -45,6 +45,7 @@ from countermand.agents.graphs.releases import check_release
 from countermand.agents.graphs.tasks import TaskWatcher, is_failure
 from countermand.agents.graphs.threads import Origin, Thread
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
+from countermand.saga.pipeline.faults import causes
 
 _FIRST_POLL = 0.05
 _LONGEST_POLL = 1.0
@@ -307,7 +308,23 @@ class Run:
         await self._mark_end(error, caller)
         if not self.owns:
             return None
+        if transaction.served and self._can_outlast_outage(transaction.served, error):
+            await self._leave_to_next_run(transaction.served)
         return await self._finish(error, caller)
+
+    def _can_outlast_outage(self, served: Served, error: BaseException | None) -> bool:
+        """Whether a served run has failed only because its model is unavailable, and another can continue it."""
+        transaction = self.transaction
+        has_other_failure = transaction.state.failure is not None or transaction.remote.ended is not None
+        if error is None or has_other_failure or not served.waits_for_model or served.undeclared:
+            return False
+        return any(cause in served.model_outages for cause in causes(error, None))
+
+    async def _leave_to_next_run(self, served: Served) -> None:
+        """Keep the saga open, with all that this run knows of its calls."""
+        served.failed_by_outage = True
+        served.is_lost = True
+        await self.transaction.save()
 
     def _was_rejected(self, error: BaseException | None) -> bool:
         """Whether LangGraph has rejected the input that was to resume the run, as it does an answer without an id.

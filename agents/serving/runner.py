@@ -33,7 +33,7 @@ from langgraph.store.base import BaseStore, Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
 from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
-from temporalio.exceptions import ApplicationError
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from typing_extensions import override
 
 from countermand.agents.calls.langgraph_internals import Graph, pending_interrupts
@@ -52,11 +52,12 @@ from countermand.agents.serving.state import ChatGraph, added_messages, context_
 from countermand.agents.serving.thread import TAKEOVER_DELAY, TURN, RunSaver, WriteAhead, last_checkpoint
 from countermand.agents.serving.waits import resumption, waits_of
 from countermand.agents.turn.messages import ThreadState
-from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.agents.turn.workflow import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.values import well_formed
+from countermand.saga.pipeline.faults import retry_after_of
 from countermand.tools import name_index
 
 
@@ -193,7 +194,7 @@ class _Run:
         self._activity_id = activity.info().activity_id
         self._thread = turn.session or self._saga.id
         self._tenant = turn.principal.tenant
-        self._served = Served(f"t{turn.turn}")
+        self._served = Served(f"t{turn.turn}", waits_for_model=given.waits_for_model)
         self._transaction = self._begin()
         self._ahead = WriteAhead(self._transaction, self._served, self._is_current)
         # Runs share the graph, but each has its own checkpointer, and its tenant's store.
@@ -339,6 +340,13 @@ class _Run:
 
         error = await self._stream(graph_input)
 
+        if error is not None and self._served.failed_by_outage:
+            raise ApplicationError(
+                "the model is unavailable",
+                type=MODEL_OUTAGE,
+                next_retry_delay=retry_after_of(error),
+                category=ApplicationErrorCategory.BENIGN,
+            )
         state = self._transaction.state
         saga_knows_outcome = isinstance(state, Finished) and (state.paused or state.report)
         if self._served.is_lost or not saga_knows_outcome:

@@ -37,6 +37,7 @@ from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput
 from countermand.agents.turn.relay import start_turn
 from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, wait_until
 from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT
 
 ENDED_PER_QUERY = 5_000
 """How many attempts a query returns at most."""
@@ -304,7 +305,13 @@ class Swarm:
             return TERMINATED
 
     def _turn_for(self, line: Line) -> TurnInput:
-        limits = {} if line.max_attempts is None else {"max_attempts": line.max_attempts}
+        options = self._start.options
+        limits = {
+            "recovery_timeout": BACKGROUND_RECOVERY_TIMEOUT
+            if options.recovery_timeout is None
+            else options.recovery_timeout,
+            "max_attempts": line.max_attempts or options.max_attempts,
+        }
         return TurnInput(
             text=line.text,
             model=line.model or self._start.model,
@@ -312,7 +319,7 @@ class Swarm:
             # Nobody can answer a question: a line of a batch is confirmed in advance.
             confirmed=True,
             principal=self._start.principal,
-            options=self._start.options.model_copy(update=limits),
+            options=options.model_copy(update=limits),
         )
 
     async def _cancel_running(self) -> None:

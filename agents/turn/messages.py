@@ -1,8 +1,8 @@
 """A turn's start input and result, and the texts that describe a rollback to the user."""
 
 import asyncio
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from typing import Annotated, NamedTuple
 
@@ -285,29 +285,43 @@ class LineWait(Frozen):
 
 def report_waits(saga: Executor) -> None:
     """Start a task that reports a saga's pending steps to the swarm that started it, if there is one."""
-    parent = workflow.info().parent
-    if parent is not None and parent.workflow_id.startswith(SWARM):
-        asyncio.create_task(_report(saga, parent.workflow_id))  # noqa: RUF006 - a workflow keeps its tasks
+    if _swarm_id() is not None:
+        asyncio.create_task(_report(saga))  # noqa: RUF006 - a workflow keeps its tasks
 
 
-async def _report(saga: Executor, swarm_id: str) -> None:
+async def _report(saga: Executor) -> None:
     """Signal the beginning and the end of each wait. Of several pending steps, one is reported at a time."""
     while True:
         # A saga that is ``stopping`` is about to roll back, and no longer waits for its pending steps.
         await workflow.wait_condition(lambda: bool(saga.pending) and not saga.stopping)
         # The step may have ended before this task got to run.
         if saga.pending:
-            await _report_step(saga, swarm_id, saga.pending[0])
+            await _report_step(saga, saga.pending[0])
 
 
-async def _report_step(saga: Executor, swarm_id: str, step: PendingStep) -> None:
-    wait = LineWait(message=truncated(step.message or step.tool, 200), deadline=step.deadline)
-    await _send(swarm_id, saga.id, wait)
-    await workflow.wait_condition(lambda: all(other.key != step.key for other in saga.pending))
-    await _send(swarm_id, saga.id, None)
+async def _report_step(saga: Executor, step: PendingStep) -> None:
+    message = f"the provider of {step.tool}" if step.is_recovery else step.message or step.tool
+    async with reporting_wait(saga, LineWait(message=truncated(message, 200), deadline=step.deadline)):
+        await workflow.wait_condition(lambda: all(other.key != step.key for other in saga.pending))
 
 
-async def _send(swarm_id: str, saga_id: str, wait: LineWait | None) -> None:
+@asynccontextmanager
+async def reporting_wait(saga: Executor, wait: LineWait) -> AsyncGenerator[None]:
+    """Show a saga's line as waiting while the body runs, if a swarm has started the saga."""
+    await _send(saga.id, wait)
+    yield
+    await _send(saga.id, None)
+
+
+async def _send(saga_id: str, wait: LineWait | None) -> None:
+    swarm_id = _swarm_id()
+    if swarm_id is None:
+        return
     # The swarm may have been terminated.
     with suppress(FailureError):
         await workflow.get_external_workflow_handle(swarm_id).signal(LINE_WAITS, args=[saga_id, wait])
+
+
+def _swarm_id() -> str | None:
+    parent = workflow.info().parent
+    return parent.workflow_id if parent is not None and parent.workflow_id.startswith(SWARM) else None

@@ -1,11 +1,12 @@
 """``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line.
 
 An ``ApplicationSaga`` waits for a client to send it calls. A served graph has no such client, so this saga starts its
-own: a *run* of the graph, as an activity (``agents/serving/runner.py``). A run ends in one of three ways:
+own: a *run* of the graph, as an activity (``agents/serving/runner.py``). A run ends in one of four ways:
 
 - The graph has finished. The run has then asked for the commit or the rollback, or left the saga open.
 - The graph has to wait, say for an approval. This workflow waits in its place, and then starts the next run.
 - The run is lost with its worker. This workflow starts the next run, which continues from the last checkpoint.
+- The run's model is unavailable. This workflow does the same after a pause, until the recovery deadline.
 
 With ``keep_open``, one saga spans several turns. ``SagaTurns`` receives their messages and sends back their results.
 Each such turn is a ``RelayedTurn`` workflow, and its input has a ``relay``.
@@ -19,6 +20,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -33,7 +35,15 @@ from typing_extensions import override
 
 from countermand.agents.context.messages import Message
 from countermand.agents.context.store import EXPIRED
-from countermand.agents.turn.messages import ThreadState, TurnInput, TurnResult, describe_rollback, report_waits
+from countermand.agents.turn.messages import (
+    LineWait,
+    ThreadState,
+    TurnInput,
+    TurnResult,
+    describe_rollback,
+    report_waits,
+    reporting_wait,
+)
 from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
     RISK,
@@ -51,9 +61,9 @@ from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
 from countermand.saga.model.ids import HELD
-from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until
+from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time, for_developer
@@ -62,6 +72,9 @@ from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.limits import SessionState
 
 RUN_GRAPH = "run_graph"
+
+MODEL_OUTAGE = "ModelOutage"
+"""The failure of a run whose model is unavailable. Its saga is still open."""
 
 INTERRUPT = "interrupt"
 """The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
@@ -122,6 +135,7 @@ class RunInput(Frozen):
         answers: The answers to the previous run's ``questions``.
         has_waited: Whether the run directly follows a wait.
         has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
+        waits_for_model: Whether another run follows if the model is unavailable. If not, that error ends the saga.
     """
 
     turn: TurnInput
@@ -131,6 +145,7 @@ class RunInput(Frozen):
     answers: JsonObject = Field(default={})
     has_waited: bool = False
     has_committed: bool = False
+    waits_for_model: bool = True
 
 
 class RunOutput(Frozen):
@@ -146,6 +161,21 @@ class RunOutput(Frozen):
     is_complete: bool = False
     waits: Waits | None = None
     seen: SessionState = SessionState()
+
+
+@dataclass
+class _ModelOutage:
+    """A series of runs whose model was unavailable.
+
+    Attributes:
+        steps: How many steps the saga had. With another step, the model has answered, and a new series begins.
+        deadline: After this time, one more run is started.
+        retries: How many runs have been started since the first failure.
+    """
+
+    steps: int
+    deadline: datetime
+    retries: int = 0
 
 
 def transaction_of(turn: TurnInput) -> OpenTransaction:
@@ -186,6 +216,7 @@ class GraphTurn(ApplicationSaga):
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
         self._held_since: datetime | None = None
+        self._outage: _ModelOutage | None = None
         self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else _LINE_LOST_AFTER
 
     @workflow.run
@@ -259,13 +290,18 @@ class GraphTurn(ApplicationSaga):
                 if await self._held_for_release(error):
                     # The run has not begun its graph, so the next gets the same input, and this counts as no loss.
                     continue
-                losses += 1
-                if losses == MAX_LOSSES or _is_final(error):
-                    self._give_up(_why_not_run(error))
-                    return
-                run = await self._after_loss(run, error, losses)
+                if isinstance(error.cause, ApplicationError) and error.cause.type == MODEL_OUTAGE:
+                    await self._wait_for_model(error.cause.next_retry_delay)
+                else:
+                    losses += 1
+                    if losses == MAX_LOSSES or _is_final(error):
+                        self._give_up(_why_not_run(error))
+                        return
+                    await self._note_loss(error, losses)
+                run = self._from_last_checkpoint(run)
             else:
                 self._output = output
+                self._outage = None
                 self._held_since = None
                 self._guard.seen = self._guard.seen.merged(output.seen)
                 if output.waits is None:
@@ -313,14 +349,38 @@ class GraphTurn(ApplicationSaga):
         workflow.upsert_memo({HELD: ""})
         return not self._is_over()
 
-    async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
-        """Return the input of the run that replaces a lost one."""
+    async def _wait_for_model(self, retry_after: timedelta | None) -> None:
+        """Pause before the run that follows an outage of the model."""
+        timeout = self._saga.options.recovery_time
+        if self._outage is None or self._outage.steps != len(self._saga.steps):
+            allowed = timeout_past_pivot(timeout) if self._saga.pivoted else timeout
+            self._outage = _ModelOutage(len(self._saga.steps), workflow.now() + allowed)
+            workflow_logger.warning(
+                "saga %s waits for its model until %s", self._saga.id, as_time(self._outage.deadline)
+            )
+        outage = self._outage
+        pause = retry_after or backoff(outage.retries, timeout)
+        outage.retries += 1
+        async with reporting_wait(self._saga, LineWait(message="the model", deadline=outage.deadline)):
+            await wait_until(self._is_over, within=min(pause, outage.deadline - workflow.now()), summary="the model")
+
+    def _waits_for_model(self) -> bool:
+        """Whether an outage of the model in the next run would be waited for."""
+        if self._outage is None:
+            return bool(self._saga.options.recovery_time)
+        return workflow.now() < self._outage.deadline
+
+    async def _note_loss(self, error: ActivityError, losses: int) -> None:
+        """Prepare for the run that replaces a lost one."""
         if isinstance(error.cause, ApplicationError):
             # The run's worker is alive, but can't reach something, such as the database.
             await workflow.sleep(_FIRST_PAUSE * 2**losses)
         if missed_heartbeat(error) and losses > 1:
             # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
             self._heartbeat_timeout = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
+
+    def _from_last_checkpoint(self, run: RunInput) -> RunInput:
+        """Return the input of the run that continues one which has failed."""
         has_committed = self._end is not None and self._end.commit
         return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
 
@@ -335,7 +395,7 @@ class GraphTurn(ApplicationSaga):
         graph = run.turn.graph
         return await workflow.execute_activity(
             RUN_GRAPH,
-            run.model_copy(update={"client": self._replace_client()}),
+            run.model_copy(update={"client": self._replace_client(), "waits_for_model": self._waits_for_model()}),
             result_type=RunOutput,
             task_queue=graph.run_queue or queue_of_runs(workflow.info().task_queue, graph.name),
             start_to_close_timeout=_LONGEST_RUN,

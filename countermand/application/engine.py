@@ -118,7 +118,7 @@ class ApplicationEngine(Engine):
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
-        self.options = SagaOptions(max_attempts=settings.max_activity_retries)
+        self.options = SagaOptions(recovery_timeout=settings.recovery_timeout)
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.limits_models = settings.model_rate is not None
         self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0

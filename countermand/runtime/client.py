@@ -221,7 +221,7 @@ def options_of(settings: Settings) -> SagaOptions:
     """The options of sagas that a command starts."""
     approver = load_approver(settings)
     return SagaOptions(
-        max_attempts=settings.max_activity_retries,
+        recovery_timeout=settings.recovery_timeout,
         heal_for=timedelta(hours=settings.heal_hours),
         approver=base64.b64encode(approver.public).decode() if approver else "",
     )

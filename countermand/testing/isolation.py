@@ -45,7 +45,7 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         stack.enter_context(_variable(KEY_VARIABLE, (folder / KEY_FILE).read_text("utf-8")))
 
         # Unlike the constructor, this reads no variables, which may name production's servers. Of the application's
-        # settings we keep only those that say how its sagas behave, such as the number of retries.
+        # settings we keep only those that say how its sagas behave, such as the recovery deadline.
         sagas.settings = Settings.model_construct(
             **original.model_dump(include={*OF_BEHAVIOUR}),
             temporal_host=host,

@@ -89,6 +89,15 @@ class CallState:
         return self.step is not None and self.step.repeated
 
     @property
+    def runs_in_client(self) -> bool:
+        """Whether the call's step is under way, and may need its client to run the tool's code."""
+        step = self.step
+        if step is None or step.call.queue is None:
+            return False
+        # The code of a pending call has returned already, so that step no longer needs the process.
+        return step.outcome is None and step.wait is None and not step.withdrawn
+
+    @property
     def outlives_sender(self) -> bool:
         """Whether the call's step is under way without the process that has sent the call."""
         step = self.step
@@ -159,14 +168,21 @@ class Calls:
 
     def orphan_running_steps(self) -> None:
         """Note that the client is gone. The steps that were running in its process wait for another client."""
-        for call in self._calls.values():
-            step = call.step
-            if step is None:
-                continue
-            # The code of a pending call has returned already, so that step no longer needs the process.
-            is_running = step.outcome is None and step.wait is None
-            runs_in_client = step.call.queue is not None
-            step.orphaned = is_running and runs_in_client
+        for step in self._running_in_client():
+            step.orphaned = True
+
+    def note_client_left(self) -> None:
+        """Note that the client's run has ended, so that it runs no further attempt."""
+        for step in self._running_in_client():
+            # An orphan is not this client's, and may be waiting for the run that resumes this one.
+            step.caller_left = not step.orphaned
+
+    def has_lost_client(self) -> bool:
+        """Whether the process of a running step has stopped taking its activities."""
+        return any(step.caller_gone for step in self._running_in_client())
+
+    def _running_in_client(self) -> list[Step]:
+        return [call.step for call in self._calls.values() if call.step is not None and call.runs_in_client]
 
 
 def fail_alone(step: Step) -> None:

@@ -151,6 +151,10 @@ class DrivenTransaction:
         """Store the client's notes, and pause the transaction if the request has a deadline."""
         await if_found(self.handle.signal(ApplicationSaga.pause, self._from_this_client(request)))
 
+    async def stop_recoveries(self) -> None:
+        """Tell the saga that this client makes no further attempt at its calls."""
+        await if_found(self.handle.signal(ApplicationSaga.stop_recoveries, self._from_this_client(ClientRequest())))
+
     async def status(self) -> SagaReport:
         """Query the transaction's report: its steps, and the calls that wait for a person."""
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)

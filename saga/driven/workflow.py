@@ -10,8 +10,9 @@ A client that dies sends no end, so the saga has a lease (``lease.py``). This mo
 end. ``calls.py`` has the state of each call, and ``questions.py`` its approval.
 
 A step is *pending* while its provider has accepted the call and not finished it, which may take days. The subclass
-``GraphTurn`` starts its clients itself, and replaces one that is lost. The steps that were running in the lost client
-are *orphans* until the next client sends their calls again.
+``GraphTurn`` starts its clients itself, and replaces one that is lost. Any other saga gets a new client when its run is
+resumed. The steps that were running in the previous client are *orphans* until the new one sends their calls again,
+and so *adopts* them.
 """
 
 import asyncio
@@ -197,12 +198,16 @@ class ApplicationSaga:
         if request.holder != self._lease.holder:
             raise ApplicationError("another run holds the lease", type=TAKEN_OVER)
 
+    def _is_current(self, request: ClientRequest) -> bool:
+        return request.client == self._client and request.holder == self._lease.holder
+
     def _check_not_active(self) -> None:
         """Reject a request while the lease's holder is at work.
 
         Its sender tries again. Waiting here would use up the ten updates in flight that Temporal allows a workflow.
         """
-        if self._lease.is_active and not self._is_over():
+        # A call that is being served keeps the lease active, even if its process has turned out to be gone.
+        if self._lease.is_active and not self._calls.has_lost_client() and not self._is_over():
             raise ApplicationError("the saga's run is in progress", type=RUN_IN_PROGRESS)
 
     def _has_reached_pivot(self) -> bool:
@@ -215,6 +220,12 @@ class ApplicationSaga:
         """Stop one call and undo it; the transaction stays open."""
         self._calls.cancel(request_id)
 
+    @workflow.signal(name="countermand.stop_recoveries")
+    def stop_recoveries(self, request: ClientRequest) -> None:
+        """Make no further attempt at the calls of a client whose run has ended. Running attempts are not cancelled."""
+        if self._is_current(request):
+            self._calls.note_client_left()
+
     @workflow.signal(name="countermand.renew")
     def renew(self) -> None:
         """Renew the lease, as every request does."""
@@ -225,7 +236,7 @@ class ApplicationSaga:
         """Store the client's notes. With a ``deadline``, pause the transaction, and use that as its lease."""
         self._record(pause)
         # A signal can't be rejected. The model calls of a replaced client count, and the rest is ignored.
-        if pause.client != self._client or pause.holder != self._lease.holder:
+        if not self._is_current(pause):
             return
         self._note(pause.notes)
         self._learn(pause.seen)
@@ -233,14 +244,13 @@ class ApplicationSaga:
 
     @workflow.update(name="countermand.resume")
     async def resume(self, request: ResumeRequest) -> Progress:
-        """Hand the transaction to a client, once the calls of the previous client have their outcomes, or are pending.
+        """Hand the transaction to a client, which adopts the calls that the previous client has left in flight.
 
         The result says whether the saga was ``paused`` until now. If it was not, the previous client is gone.
         """
         was_paused = self._lease.is_paused
         self._lease.resume(request.holder)
-        # A request that waits for a pending step is still being served, perhaps for days.
-        await workflow.wait_condition(lambda: not self._lease.is_serving or bool(self._saga.pending))
+        self._calls.orphan_running_steps()
         if self._is_over():
             await asyncio.shield(self._ended)
         progress = self.progress().model_copy(update={"paused": was_paused})
@@ -390,12 +400,15 @@ class ApplicationSaga:
             sent = Unanswered(request.id, asyncio.create_task(self._serve(request, state)))
         else:
             sent = earlier
+            self._adopt(request, state)
             self._check_provider_now(earlier)
 
         pending = await self._until_replied_or_pending(sent)
         if pending is not None:
             state.unanswered = sent
             self._stop_if_held_up(sent, pending)
+            if pending.is_recovery:
+                self._saga.steps[pending.step_no - 1].orphaned = True
             return Reply(pending=pending)
 
         state.unanswered = None
@@ -449,6 +462,9 @@ class ApplicationSaga:
         follows_others = step.is_waiting and bool(step.irreversible or step.tool.paid_by)
         candidates = self._saga.steps if follows_others or step.locking else [step]
         for candidate in candidates:
+            # A served run is in the background already, and keeps waiting.
+            if candidate.releases_caller and not candidate.adoptable:
+                return candidate.recovery
             wait = candidate.wait
             # A poll that is due or under way may end the wait, so the reply waits for that poll.
             if wait is not None and wait.listening and not wait.hinted:
@@ -490,7 +506,7 @@ class ApplicationSaga:
             # renamed tools, or have added tools that its policy has rules for.
             self._guard.follow_release(details.policy, details.new_names)
 
-        if (running := self._adopt_orphan(request, state)) is not None:
+        if (running := self._adopt(request, state)) is not None:
             return await asyncio.shield(running)
 
         async with self._calls.turn_of(state):
@@ -510,20 +526,18 @@ class ApplicationSaga:
             state.running = asyncio.create_task(self._make_step(request))
             return await state.running
 
-    def _adopt_orphan(self, request: CallRequest, state: CallState) -> asyncio.Task[JsonObject | None] | None:
-        """If a call's client was lost while its step ran, move the step to the process of this request's client.
+    def _adopt(self, request: CallRequest, state: CallState) -> asyncio.Task[JsonObject | None] | None:
+        """If a call is sent again while its step runs, move that step to the sender of this request.
+
+        The earlier sender has been lost, or has stopped waiting, as after the timeout of its node.
 
         Returns:
-            The task of that step, if it now retries the call in this process. The request then only waits for it.
+            The task of that step, for which the request then only waits; None if no step is running.
         """
         step = state.step
-        if step is None or not step.orphaned:
+        if step is None or not state.runs_in_client or not self._calls.is_in_flight(state):
             return None
         step.adopt(queue=request.details.queue, request=request.id)
-        is_still_running = state.running is not None and self._calls.is_in_flight(state)
-        if not step.tool.repeatable or not is_still_running:
-            # No retry follows. The request takes its turn after the step has ended, like any repeat of a call.
-            return None
         self._calls.steps[request.id] = step
         return state.running
 
@@ -562,6 +576,7 @@ class ApplicationSaga:
         step.lease = self._start.lease
         # Only a saga that starts its own clients numbers them, and replaces a client that is lost.
         step.adoptable = self._client != 0
+        step.can_finish_later = details.can_pause or step.adoptable or step.tool.outbox
         step.waited_for_locks = details.waited_for_locks
         if self._start.rollback != "on_refusal":
             # In these modes the graph may handle a provider's outage itself, so a failed call must not end the saga.
@@ -577,7 +592,7 @@ class ApplicationSaga:
     def _register(self, request: CallRequest, call: Call) -> Admitted:
         """Register a prepared call as a step. Raises ``ToolRefused``, also while it waits for an approval."""
         # The validator has checked this too, but the client may have been replaced while its call was prepared.
-        if request.client != self._client:
+        if not self._is_current(request):
             raise ToolRefused("not run, because its worker was lost")
         state = self._calls.named(request.details.identity)
         admitted = self._questions.admit(request, state, call, request.details.ask)

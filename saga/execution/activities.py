@@ -98,6 +98,7 @@ from countermand.saga.model.values import (
     well_formed_texts,
 )
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.pipeline.faults import classify, retry_after_of
 from countermand.saga.pipeline.pipeline import AttemptRequest, Operation, Pipeline
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -154,8 +155,8 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
-        call = _this_attempt(step.call, step.snapshot, repeated=step.repeated)
-        if call.attempt == 1 and not step.has_rate_slot:
+        call = _this_attempt(step.call, step.snapshot)
+        if not step.has_rate_slot:
             # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
             # whether the call had been made.
             delay = await pipeline.reserve_rate_slot(tool)
@@ -165,7 +166,7 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
                 return StepOutput(result=None, attempt=call.attempt, failure=failure)
 
         async with _tool_errors(), heartbeats():
-            output = await _answer_of(tool, call, load(tool.args, step.args), pipeline)
+            output = await _answer_of(tool, call, load(tool.args, step.args), pipeline, is_repeat=step.repeated)
 
         # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
         if tool.tracking is None or output.result is None or output.failure is not None:
@@ -176,16 +177,17 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return forward
 
 
-async def _answer_of(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
-    """Make one attempt at a call. An error that the saga has to handle, and Temporal must not retry, is an answer."""
+async def _answer_of(
+    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline, *, is_repeat: bool
+) -> StepOutput:
+    """Make one attempt at a call. An error that says how the attempt has ended is an answer too."""
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
     may_land_late = not tool.fenced and tool.effect is not Effect.READ
-    request = AttemptRequest(tool, Operation.CALL, tool.timeout, call)
-    if call.attempt == 1:
-        # Only a first attempt gets extra time to start. If a retry has to wait, that may be for an earlier attempt
-        # which hangs at the provider, and the provider's time counts against the timeout.
-        allowance = activity.info().heartbeat_timeout or timedelta()
-        request = replace(request, start_allowance=allowance, has_rate_slot=True)
+    request = AttemptRequest(tool, Operation.CALL, tool.timeout, call, has_rate_slot=True)
+    if not is_repeat:
+        # A repeat gets no extra time to start. If it has to wait, that may be for an earlier attempt which hangs at the
+        # provider, and the provider's time counts against the timeout.
+        request = replace(request, start_allowance=activity.info().heartbeat_timeout or timedelta())
 
     try:
         async with pipeline.attempt(_within_activity(request)):
@@ -200,50 +202,15 @@ async def _answer_of(tool: ToolSpec, call: StepContext, args: BaseModel, pipelin
         failure = CallFailure(message=str(error), outcome=Outcome.REFUSED, busy=True)
         return StepOutput(result=None, attempt=call.attempt, failure=failure)
     except (PartlyDone, PresumedRefusal, Unrecordable) as error:
+        if is_repeat and isinstance(error, PresumedRefusal) and not error.busy:
+            # The saga treats any refusal alike while an earlier attempt may take effect.
+            raise
         return StepOutput(result=result_for_undo(tool, error), attempt=call.attempt, failure=failure_of(tool, error))
     return StepOutput(result=result, attempt=call.attempt)
 
 
 async def _call_tool(tool: ToolSpec, call: StepContext, args: BaseModel) -> JsonObject:
-    """Run the tool's code, with the precautions of a retry if there was an earlier attempt."""
-    if call.attempt == 1:
-        result = await tool.forward(call, args)
-    else:
-        result = await _retry(tool, call, args)
-    return result_payload(tool, result)
-
-
-async def _retry(tool: ToolSpec, call: StepContext, args: BaseModel) -> BaseModel:
-    """Retry a call, unless the probe finds an earlier attempt's result.
-
-    That attempt may still be running. So no refusal that a retry gets proves that the call has no effect, and each is
-    raised as ``ToolUnavailable``, which leaves the outcome unknown.
-    """
-    if tool.probe:
-        try:
-            probed = await tool.probe(call, args)
-        except ToolRefused as error:
-            # The provider refused the probe, not the call.
-            raise ToolUnavailable(f"the probe for an earlier attempt was refused: {error}") from error
-        if probed.answer is ProbeAnswer.LANDED and probed.result is not None:
-            return probed.result
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
-            # A probe in a thread outlasts the cancel, and nothing would cancel or time out the call after it.
-            raise ToolUnavailable("not called again: the attempt was given up while its probe ran")
-
-    if not tool.repeatable:
-        raise ToolUnavailable("not called again: the tool is not idempotent, and an earlier attempt may take effect")
-    try:
-        return await tool.forward(call, args)
-    except ToolRefused as error:
-        # No earlier attempt at a read can have an effect, so this refusal is certain.
-        if tool.effect is Effect.READ:
-            raise
-        # A ``PresumedRefusal`` may stand for HTTP 429, which can say how long to wait.
-        pause = error.retry_after if isinstance(error, PresumedRefusal) else None
-        message = f"refused ({error}), but an earlier attempt may still be running"
-        raise ToolUnavailable(message, retry_after=pause) from error
+    return result_payload(tool, await tool.forward(call, args))
 
 
 def _read(
@@ -414,21 +381,27 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
             if step.left_out is not None:
                 stored = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
             ask = tool.probe or partial(_read_again, tool)
+            call = _this_attempt(step.call, stored.snapshot)
             try:
-                probed = await ask(_this_attempt(step.call, stored.snapshot), recorded_args(tool, stored.args))
+                probed = await ask(call, recorded_args(tool, stored.args))
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
 
         # Say the call's thread still runs in this worker. "Not landed" would then be true only for the moment.
-        if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
+        if may_still_land and probed.answer in {ProbeAnswer.NOT_LANDED, ProbeAnswer.INCOMPLETE}:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
+
         result = None
-        if probed.result is not None:
+        # An object's value does not show who has set it, so it stands for a call's result only after a lost answer.
+        if probed.result is not None and (step.recovering or not tool.reads_first):
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
             with suppress(Unrecordable):
                 result = result_payload(tool, probed.result)
+        snapshot = None
+        if step.recovering and tool.tracking is not None and result is not None:
+            snapshot = await _read_after(tool, tool.tracking, call, stored.args, result, pipeline=pipeline)
         failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
-        return ProbeOutput(answer=probed.answer, result=result, failure=failure)
+        return ProbeOutput(answer=probed.answer, result=result, snapshot=snapshot, failure=failure)
 
     return probe
 
@@ -503,16 +476,13 @@ def _owns(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return first_foreign
 
 
-def _this_attempt(call: StepContext, snapshot: Snapshot | None = None, *, repeated: bool = False) -> StepContext:
+def _this_attempt(call: StepContext, snapshot: Snapshot | None = None) -> StepContext:
     """Return the call with its snapshot, and with the number of the running attempt.
 
     Temporal counts each activity's attempts from 1, but a call or an undo may have several activities. ``call.attempt``
-    is the number of this activity's first attempt. ``repeated`` adds an attempt that an earlier activity has made.
+    is the number of this activity's first attempt.
     """
-    retries = activity.info().attempt - 1
-    attempt = call.attempt + retries
-    if repeated:
-        attempt += 1
+    attempt = call.attempt + activity.info().attempt - 1
     return call.model_copy(update={"attempt": attempt, "snapshot": snapshot})
 
 
@@ -548,7 +518,7 @@ async def _tool_errors() -> AsyncGenerator[None]:
     except ToolUnavailable as error:
         _log_if_shortened(error)
         raise ApplicationError(
-            as_one_line(error), type=UNAVAILABLE, next_retry_delay=error.retry_after, category=_EXPECTED
+            as_one_line(error), error.kind, type=UNAVAILABLE, next_retry_delay=error.retry_after, category=_EXPECTED
         ) from None
     except ValidationError as error:
         # A retry can't fix it, and the call may have had its effect.
@@ -556,6 +526,18 @@ async def _tool_errors() -> AsyncGenerator[None]:
     except BrokenExecutor as error:
         # The SDK would take the tool's pool for its own, and stop the whole worker.
         raise ApplicationError(as_one_line(error), type=type(error).__name__) from error
+    except Exception as error:
+        # Only the error of a call has been classified. This may be that of a probe, a read or a price.
+        kind = classify(error)
+        if isinstance(error, ApplicationError) or not kind.is_transient:
+            raise
+        raise ApplicationError(
+            as_one_line(error),
+            kind,
+            type=type(error).__name__,
+            next_retry_delay=retry_after_of(error),
+            category=_EXPECTED,
+        ) from None
 
 
 def _log_if_shortened(error: ToolUnavailable) -> None:

@@ -4,9 +4,8 @@ This module chooses their task queues, timeouts and retries. A step of a plan ca
 graph has a ``queue``: that of the process which runs the graph, and so has the tool's code and its environment. The
 call itself runs only there. Its read, probe and undo prefer that process, and go to any other once it is gone.
 
-If the graph runs on a worker and that worker is lost, the saga starts the run again elsewhere. A running call is then
-*orphaned* until the new run sends it again, and so *adopts* it: the call gets that run's ``queue`` and ``request``.
-A *stray attempt* is one that has ended without an answer, and may still take effect.
+Each attempt at a call is one activity, which Temporal does not retry: ``forward_recovery.py`` decides whether another
+is safe. A *stray attempt* is one that has ended without an answer, and may still take effect.
 """
 
 from collections.abc import Awaitable, Callable
@@ -37,7 +36,7 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
     read_name,
 )
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.errors import FaultKind, ToolRefused
 from countermand.saga.model.in_workflow import despite_late_heartbeats, missed_heartbeat
 from countermand.saga.model.policy import Money
 from countermand.saga.model.retries import (
@@ -47,6 +46,7 @@ from countermand.saga.model.retries import (
     LONGEST_RETRY_PAUSE,
     PROBE_ATTEMPTS,
     SLOW_HEARTBEAT_TIMEOUT,
+    backoff,
 )
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import ToolSpec
@@ -61,77 +61,63 @@ _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 _CALLER_GONE = timedelta(seconds=3)
 """How long an undo or a probe waits for the process that made its call, before another process may run it."""
 
-_ONLY_ATTEMPT_LOST_AFTER = timedelta(seconds=10)
-"""The least heartbeat timeout of a call with one attempt. It is longer, because a timeout rolls the saga back."""
+_LEAST_PATIENCE = timedelta(seconds=10)
+"""The least heartbeat timeout of an attempt that no other process is ready to repeat at once."""
 
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
 
 
 @dataclass(frozen=True)
-class _Limits:
-    """How often, and how patiently, Temporal tries the activity of a call.
+class _Timeouts:
+    """How patiently Temporal waits for the process of an attempt.
 
     Attributes:
-        attempts: The most attempts.
-        heartbeat_timeout: How long a worker may be silent before its attempt is given up.
-        pickup_timeout: How long the call waits on the queue of a single process for that process to take it.
+        heartbeat: How long it may be silent before its attempt is given up.
+        pickup: How long the attempt waits on the queue of a single process for that process to take it.
     """
 
-    attempts: int
-    heartbeat_timeout: timedelta
-    pickup_timeout: timedelta
+    heartbeat: timedelta
+    pickup: timedelta
 
 
-async def call_forward(step: Step, *, max_attempts: int, has_rate_slot: bool) -> StepOutput:
-    """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``.
+async def call_forward(step: Step, *, can_retry: bool, expects_takeover: bool, has_rate_slot: bool) -> StepOutput:
+    """Make one attempt at the call; its activity id is ``step:<n>``. Raises ``ActivityError``.
 
-    Load alone must not fail a call. So if the activity ends only for a missed heartbeat, the call may get one more:
-
-    - A call that can't be repeated is sent again if its process confirms that it has never received it.
-    - A call that was retried quickly gets a last attempt that waits longer, since its workers may only be slow.
+    Args:
+        step: The call's step.
+        can_retry: Whether another attempt may follow at once, even if this one gets no answer.
+        expects_takeover: Whether a silent worker is more likely to be dead than slow.
+        has_rate_slot: Whether the saga has waited for the slot that an earlier activity reserved.
     """
-    limits = _limits_of(step, max_attempts)
-    queue = step.call.queue
-    request = step.call.request
+    timeouts = _timeouts_of(step, can_retry=can_retry, expects_takeover=expects_takeover)
+    sent = step.call
     try:
-        return await _run_forward(step, limits, has_rate_slot=has_rate_slot)
+        output = await _run_forward(step, timeouts, has_rate_slot=has_rate_slot)
     except ActivityError as error:
-        # A call that another process has adopted meanwhile is repeated there, by the step runner.
-        has_moved = step.call.queue != queue
-        if not missed_heartbeat(error) or has_moved or _is_abandoned(step):
-            raise
         # A run that has adopted the call does not know what the lost run has received.
-        was_adopted = step.call.request != request
-        if queue is not None and limits.attempts == 1 and not was_adopted:
-            return await _send_again_if_lost(step, error, limits)
-        # ``_limits_of`` chooses this short timeout only for a call that is safe to repeat.
-        was_retried_quickly = limits.heartbeat_timeout == HEARTBEAT_TIMEOUT
-        if not was_retried_quickly:
+        if sent.queue is None or step.call.request != sent.request:
             raise
+        step.caller_gone = was_not_taken(error)
+        if can_retry or not missed_heartbeat(error) or _is_abandoned(step):
+            raise
+        return await _send_again_if_lost(step, error, timeouts)
+    step.caller_gone = False
+    return output
 
-    step.stray_attempt = True
-    return await _run_forward(step, replace(limits, attempts=1, heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT))
 
-
-def _limits_of(step: Step, max_attempts: int) -> _Limits:
-    """The limits of a call. A silent process is given up quickly only if another process can repeat the call."""
-    attempts = 1
-    if step.tool.repeatable:
-        attempts = step.tool.execution.max_attempts or max_attempts
-        if step.stray_attempt:
-            # An earlier activity has used an attempt. One has to remain, because Temporal takes 0 for no limit.
-            attempts = max(1, attempts - 1)
-
-    if attempts > 1 and step.adoptable:
-        # The call is bound to one process, but the saga replaces that process if it is lost.
-        return _Limits(attempts, heartbeat_timeout=HEARTBEAT_TIMEOUT, pickup_timeout=_ONLY_ATTEMPT_LOST_AFTER)
+def _timeouts_of(step: Step, *, can_retry: bool, expects_takeover: bool) -> _Timeouts:
+    """Give a silent process up quickly only if another process can repeat the call."""
+    has_other_process = step.call.queue is None or step.adoptable
+    if expects_takeover and has_other_process:
+        return _Timeouts(heartbeat=HEARTBEAT_TIMEOUT, pickup=_LEAST_PATIENCE)
 
     # A process may be silent for a while and yet alive: a tool that holds the GIL holds up its heartbeats too.
-    patience = max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
-    any_worker_can_retry = attempts > 1 and not step.call.queue
-    heartbeat_timeout = HEARTBEAT_TIMEOUT if any_worker_can_retry else patience
-    return _Limits(attempts, heartbeat_timeout=heartbeat_timeout, pickup_timeout=patience)
+    patience = max(_LEAST_PATIENCE, step.lease)
+    if can_retry and has_other_process:
+        patience = max(patience, SLOW_HEARTBEAT_TIMEOUT)
+    # An attempt that was not taken is harmless, and is sent again.
+    return _Timeouts(heartbeat=patience, pickup=_LEAST_PATIENCE)
 
 
 def _is_abandoned(step: Step) -> bool:
@@ -139,8 +125,8 @@ def _is_abandoned(step: Step) -> bool:
     return step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None
 
 
-async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Limits) -> StepOutput:
-    """Make a call that has no further attempt, if its process confirms that it has never received the call.
+async def _send_again_if_lost(step: Step, unanswered: ActivityError, timeouts: _Timeouts) -> StepOutput:
+    """Make a call that is not safe to repeat, if its process confirms that it has never received the call.
 
     Under load, Temporal may record that a worker has taken a task, and then fail to deliver it.
 
@@ -148,10 +134,10 @@ async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Li
         ActivityError: The call's own error if it was made now. Otherwise ``unanswered``, the first activity's error.
     """
     try:
-        return await _run_forward(step, replace(limits, pickup_timeout=_CALLER_GONE), if_lost=True)
+        return await _run_forward(step, replace(timeouts, pickup=_CALLER_GONE), if_lost=True)
     except ActivityError as error:
         # A process that does not take this activity is gone, so the call's probe and undo need not wait for it.
-        step.caller_gone = _was_not_taken(error)
+        step.caller_gone = was_not_taken(error)
         may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
         if step.caller_gone or may_have_received_it:
             raise unanswered from unanswered.cause
@@ -159,7 +145,7 @@ async def _send_again_if_lost(step: Step, unanswered: ActivityError, limits: _Li
 
 
 async def _run_forward(
-    step: Step, limits: _Limits, *, if_lost: bool = False, has_rate_slot: bool = False
+    step: Step, timeouts: _Timeouts, *, if_lost: bool = False, has_rate_slot: bool = False
 ) -> StepOutput:
     """Run one activity of a call. With ``if_lost``, its process makes the call only if it missed the previous one."""
     given = StepInput(
@@ -171,8 +157,6 @@ async def _run_forward(
         if_lost=if_lost,
         has_rate_slot=has_rate_slot,
     )
-    # Only a retry waits for the rate limit within its activity.
-    rate_wait = step.tool.rate_wait if step.tool.repeatable or step.stray_attempt else timedelta()
     if step.call.queue is not None:
         # The process tells by this number whether it has missed an activity, which ``if_lost`` asks.
         step.sendings += 1
@@ -183,29 +167,33 @@ async def _run_forward(
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
         task_queue=step.call.queue,
-        schedule_to_start_timeout=limits.pickup_timeout if step.call.queue else None,
+        schedule_to_start_timeout=timeouts.pickup if step.call.queue else None,
         # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
         # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
-        start_to_close_timeout=step.tool.timeout + limits.heartbeat_timeout + rate_wait,
-        heartbeat_timeout=limits.heartbeat_timeout,
-        retry_policy=_retries(limits.attempts),
+        start_to_close_timeout=step.tool.timeout + timeouts.heartbeat,
+        heartbeat_timeout=timeouts.heartbeat,
+        retry_policy=_retries(1),
         cancellation_type=_WAIT,
     )
     return await step.activity
 
 
-async def call_probe(step: Step) -> ProbeOutput:
+async def call_probe(step: Step, *, recovering: bool = False) -> ProbeOutput:
     """Ask whether the forward call landed. A probe that fails has the answer ``UNKNOWN``.
 
     This also records on the step what the probe has found: the call's result, or that the call is still pending.
+    With ``recovering``, that takes the place of the call's lost answer.
     """
     step.probe_unavailable = False
-    # The poll of a pending call needs no retry, since the next poll follows anyway.
-    attempts = 1 if step.wait else PROBE_ATTEMPTS
+    # A wait needs no retry, since its next probe follows anyway.
+    attempts = 1 if step.wait or step.recovery else PROBE_ATTEMPTS
+    given = StepInput(
+        call=step.call, args=step.args, snapshot=step.snapshot, left_out=step.left_out, recovering=recovering
+    )
     probe = partial(
         workflow.execute_activity,
         probe_name(step.tool),
-        StepInput(call=step.call, args=step.args, snapshot=step.snapshot, left_out=step.left_out),
+        given,
         result_type=ProbeOutput,
         summary=f"did step {step.no} land?",
         start_to_close_timeout=CALL_TIMEOUT + step.tool.rate_wait,
@@ -221,12 +209,13 @@ async def call_probe(step: Step) -> ProbeOutput:
 
     if output.answer is ProbeAnswer.LANDED:
         step.result = output.result
+        step.snapshot = output.snapshot or step.snapshot
     elif output.pending is not None:
         step.wait_for(output.pending)
     return output
 
 
-async def call_read(step: Step) -> Snapshot:
+async def call_read(step: Step, recovery_timeout: timedelta) -> Snapshot:
     """Read the object that a call is about to update.
 
     Raises:
@@ -246,7 +235,7 @@ async def call_read(step: Step) -> Snapshot:
         return await despite_late_heartbeats(partial(read, **queue_options))
 
     try:
-        return await _preferring_caller(step, execute)
+        return await despite_outage(partial(_preferring_caller, step, execute), recovery_timeout)
     except ActivityError as error:
         failure = error.cause
         if isinstance(failure, ApplicationError) and failure.type == REFUSED:
@@ -254,7 +243,7 @@ async def call_read(step: Step) -> Snapshot:
         raise ToolRefused(for_developer("not run: its object can't be read", as_one_line(str(failure)))) from error
 
 
-async def call_price(tool: ToolSpec, args: JsonObject) -> Money | None:
+async def call_price(tool: ToolSpec, args: JsonObject, recovery_timeout: timedelta) -> Money | None:
     """What a call would cost; None if the tool has no price.
 
     Raises:
@@ -272,13 +261,44 @@ async def call_price(tool: ToolSpec, args: JsonObject) -> Money | None:
         retry_policy=_retries(PROBE_ATTEMPTS),
     )
     try:
-        return await despite_late_heartbeats(price)
+        return await despite_outage(partial(despite_late_heartbeats, price), recovery_timeout)
     except ActivityError as error:
         failure = error.cause
         reason = NOT_AVAILABLE
         if isinstance(failure, ApplicationError) and failure.type == REFUSED:
             reason = failure.message
         raise ToolRefused(f"its price can't be determined: {reason}") from error
+
+
+async def despite_outage(look_up: Callable[[], Awaitable[T]], recovery_timeout: timedelta) -> T:
+    """Repeat an activity that only reads while its faults are transient, until the recovery deadline.
+
+    Raises:
+        ActivityError: Its last failure.
+    """
+    deadline = None
+    retries = PROBE_ATTEMPTS
+    while True:
+        try:
+            return await look_up()
+        except ActivityError as error:
+            deadline = deadline or workflow.now() + recovery_timeout
+            time_left = deadline - workflow.now()
+            is_cancelled = workflow.cancellation_reason() is not None
+            if not fault_kind_of(error).is_transient or time_left <= timedelta() or is_cancelled:
+                raise
+        await workflow.sleep(min(backoff(retries, recovery_timeout), time_left))
+        retries += 1
+
+
+def fault_kind_of(error: ActivityError) -> FaultKind:
+    """The kind of fault with which an activity of a tool has failed."""
+    reason = error.cause
+    if isinstance(reason, ActivityTimeout):
+        return FaultKind.UNANSWERED
+    if not isinstance(reason, ApplicationError) or reason.non_retryable:
+        return FaultKind.PERMANENT
+    return next((kind for kind in FaultKind if kind in reason.details), FaultKind.UNRECOGNIZED)
 
 
 def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None) -> UndoInput:
@@ -360,16 +380,18 @@ async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -
     Another process is only the second choice, because its environment may differ, as may the account that it acts on.
     """
     if step.call.queue is not None and not step.caller_gone:
+        queue = step.call.queue
         try:
-            return await execute(task_queue=step.call.queue, schedule_to_start_timeout=_CALLER_GONE)
+            return await execute(task_queue=queue, schedule_to_start_timeout=_CALLER_GONE)
         except ActivityError as error:
-            if not _was_not_taken(error):
+            if not was_not_taken(error):
                 raise
-            step.caller_gone = True
+            # Another process may have adopted the call meanwhile.
+            step.caller_gone = step.call.queue == queue
     return await execute()
 
 
-def _was_not_taken(error: ActivityError) -> bool:
+def was_not_taken(error: ActivityError) -> bool:
     """Whether an activity has timed out on its queue, because no worker took it."""
     return isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START
 

@@ -167,7 +167,7 @@ async def _finds(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | N
         return None
     if probed.answer is ProbeAnswer.UNKNOWN:
         return None
-    return probed.answer is ProbeAnswer.LANDED
+    return probed.answer is not ProbeAnswer.NOT_LANDED
 
 
 def _as_forward_call(undo: StepContext) -> StepContext:
@@ -238,7 +238,7 @@ async def _undo_by_probe(tool: ToolSpec, undo: _Undo, call: StepContext, args: B
 
     # A check follows an undo that has stopped the pending call, or has seen it end.
     was_pending_until_now = _may_finish_later(tool, call) and not is_check
-    if probed.answer is ProbeAnswer.LANDED:
+    if probed.answer is not ProbeAnswer.NOT_LANDED:
         if was_pending_until_now:
             return await _undo_finished(tool, undo, call, args, probed.result)
         return await undo(call, args, probed.result)
@@ -299,7 +299,7 @@ async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> boo
 
 
 async def _definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-    """Return the probe's "landed" or "not landed". Without either, this raises, so that no undo runs on a guess."""
+    """Return the probe's answer. If it can't tell, this raises, so that no undo runs on a guess."""
     if tool.probe is None:
         raise ToolRefused(
             "the call's outcome is unknown and the tool has no probe, so an undo could hit another party's effect: "

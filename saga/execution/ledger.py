@@ -92,14 +92,22 @@ class Ledger:
     def pending(self) -> tuple[PendingStep, ...]:
         """The calls and undos that the saga waits for."""
         # An undo that is overdue keeps its wait, only to accept a late completion.
-        return tuple(
-            step.wait.pending for step in self.steps if step.wait and step.compensation is not Compensation.FAILED
-        )
+        waits = [step.wait.pending for step in self.steps if step.wait and step.compensation is not Compensation.FAILED]
+        recoveries = [step.recovery for step in self.steps if step.recovery]
+        return (*waits, *recoveries)
 
     @property
     def pivoted(self) -> bool:
         """Whether an irreversible step had, or may have had, its effect: from then on the saga only goes forward."""
         return any(step.irreversible and step.outcome in {Outcome.DONE, Outcome.UNKNOWN} for step in self.steps)
+
+    @property
+    def is_cancelled_before_pivot(self) -> bool:
+        """Whether the workflow was cancelled while the saga can still be undone. No irreversible call may start then.
+
+        The cancel may arrive together with the end of a step's wait, before the rollback has stopped that step.
+        """
+        return not self.pivoted and workflow.cancellation_reason() is not None
 
     def fail(self, cause: Cause) -> SagaFailed:
         """Fail the saga: it takes no further steps and can only be rolled back. The first cause is kept.

@@ -557,7 +557,7 @@ async def _vouch(step: Step, decision: Decision) -> str:
     # In a conflict, a probe can't tell the call's effect from what a person has left.
     if step.tool.probe is not None and step.conflict is None and not decision.despite_probe:
         answer = (await call_probe(step)).answer
-    if answer is ProbeAnswer.LANDED:
+    if answer in {ProbeAnswer.LANDED, ProbeAnswer.INCOMPLETE}:
         return (
             f"not recorded: the probe of {step.tool.name} still finds the effect. If it can't see an undo by hand, "
             "as that of a SQL tool can't, run 'countermand saga resolve' with --despite-probe"

@@ -19,12 +19,13 @@ from contextlib import suppress
 from temporalio import workflow
 from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
 
+from countermand.saga.execution.activity_calls import call_probe
+from countermand.saga.execution.forward_recovery import record_probe
 from countermand.saga.execution.journal import slim
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.step_runner import ask_probe
 from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.ids import RESIDUALS
@@ -90,9 +91,9 @@ async def _find_outcomes(ledger: Ledger) -> list[Step]:
         if not step.irreversible or step.outcome is not Outcome.UNKNOWN:
             continue
         # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
-        if step.partly_done or step.watched_since:
+        if step.partly_done or step.watched_since or step.tool.probe is None:
             continue
-        await ask_probe(step)
+        record_probe(step, await call_probe(step), unanswered_since=workflow.now())
         # If the probe says that the call is pending, the rollback does not wait for it.
         step.wait = None
     return orphans

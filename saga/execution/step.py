@@ -34,6 +34,7 @@ from countermand.saga.model.reports import (
     Cause,
     CauseKind,
     Compensation,
+    PendingStep,
     Residual,
     ResidualStatus,
     StepReport,
@@ -91,6 +92,12 @@ class Step:
     """What the saga has read of the object that the call changes."""
     wait: Wait | None = None
     """Set while the call or its undo is pending at the provider."""
+    recovery: PendingStep | None = None
+    """Set while the call is being recovered from a fault that does not pass at once."""
+    can_finish_later: bool = True
+    """The code that waits for the call can continue whenever the call ends, even if its user no longer waits."""
+    releases_caller: bool = False
+    """The recovery has outlasted its caller's deadline, and pauses in the background."""
     completed_by: str = "executor"
     """Who reported the call's outcome, for the audit log."""
     stray_attempt: bool = False
@@ -114,10 +121,12 @@ class Step:
     """How many activities the call has had on the queue of that process."""
     caller_gone: bool = False
     """That process takes no more work."""
+    caller_left: bool = False
+    """The call's run has ended, and waits only to learn the outcome of an attempt that has begun."""
     adoptable: bool = False
-    """If that process is lost, another process sends the call again."""
+    """If that process is lost, the saga itself starts another run, which sends the call again."""
     orphaned: bool = False
-    """That process is lost, and no other process has sent the call yet."""
+    """That process no longer waits for the call, and no other process has sent it yet."""
 
     # The undo.
 
@@ -261,8 +270,8 @@ class Step:
         """True if an attempt got no answer, and nothing but time can show that it will not take effect."""
         if not self.stray_attempt or self.tool.fenced:
             return False
-        if self.tool.repeatable or self.tool.undoes_by_key:
-            # A call with a key may have been sent several times, so one effect that was found rules out no other.
+        if self.tool.repeatable or self.tool.undoes_by_key or self.call.attempt > 1:
+            # The call may have been sent several times, so one effect that was found rules out no other.
             return True
         if self.outcome is not Outcome.UNKNOWN:
             # The call had only one attempt, and its outcome has been found out since.
@@ -406,11 +415,15 @@ class Step:
         self.compensation = Compensation.PENDING
 
     def adopt(self, *, queue: str | None, request: str) -> None:
-        """Move an orphaned step to another process, which repeats the call if that is safe."""
+        """Move a running step to the process that has sent its call again. Any further attempt runs there."""
+        has_lost_process = self.orphaned
         self.call = self.call.model_copy(update={"queue": queue, "request": request})
         self.orphaned = False
-        if self.activity is not None and self.tool.repeatable:
-            # That activity is on the lost process's queue. When it has ended, the runner starts one on the new queue.
+        self.caller_gone = False
+        self.caller_left = False
+        self.releases_caller = False
+        if self.activity is not None and has_lost_process and self.tool.repeatable:
+            # That activity may wait on the lost process's queue. Without a key, its outcome must not be made unknown.
             self.activity.cancel()
 
     def wait_for(self, pending: Pending, *, undo: bool = False) -> None:

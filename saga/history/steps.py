@@ -74,7 +74,7 @@ class RecordedStep(Frozen):
     result: JsonObject | None = None
     snapshot: OptionalSnapshot = None
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
-    stray_attempt: bool = Field(default=True, description="False only if the first attempt was answered.")
+    stray_attempt: bool = Field(default=True, description="False only if no attempt can take effect late.")
     partly_done: bool = Field(default=False, exclude_if=lambda partly: not partly)
     known_part: JsonObject | None = Field(
         default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
@@ -141,6 +141,7 @@ class _ScheduledCall(NamedTuple):
 
     step_no: int
     task: Scheduled
+    given: StepInput
 
 
 class _RunReader:
@@ -179,8 +180,9 @@ class _RunReader:
             self._read_undo(event.event_id, await decode(self._converter, task.input, UndoInput), when)
         else:
             no = int(step_id["no"])
-            self._calls[event.event_id] = _ScheduledCall(no, task)
-            self.steps[no] = await _start_forward(task, self._converter, when)
+            call = _ScheduledCall(no, task, await decode(self._converter, task.input, StepInput))
+            self._calls[event.event_id] = call
+            self.steps[no] = _start_forward(call, self.steps.get(no), when)
 
     def _is_probe(self, task: Scheduled) -> bool:
         return any(task.activity_type.name == f"{step.tool}{_PROBE}" for step in self.steps.values())
@@ -200,8 +202,9 @@ class _RunReader:
         """If an event ends a call, an undo or a probe, apply its result to its step."""
         scheduled = scheduled_event_id(event)
         if scheduled in self._calls:
-            no, task = self._calls[scheduled]
-            self.steps[no] = await _close_forward(self.steps[no], task, event, self._converter, when)
+            call = self._calls[scheduled]
+            no = call.step_no
+            self.steps[no] = await _close_forward(self.steps[no], call, event, self._converter, when)
         elif scheduled in self._undos:
             undo = self._undos[scheduled]
             no = undo.step_no
@@ -299,16 +302,15 @@ def scheduled_event_id(event: HistoryEvent) -> int:
     )
 
 
-async def _start_forward(task: Scheduled, converter: DataConverter, when: datetime) -> RecordedStep:
-    """The step of a call that was just scheduled. Until a later event says more, it may have had its effect."""
-    given = await decode(converter, task.input, StepInput)
+def _start_forward(call: _ScheduledCall, earlier: RecordedStep | None, when: datetime) -> RecordedStep:
+    """The step of an attempt that was just scheduled. Until a later event says more, it may have had its effect."""
     return RecordedStep(
-        tool=task.activity_type.name,
-        call=given.call,
-        args=given.args,
-        snapshot=given.snapshot,
+        tool=call.task.activity_type.name,
+        call=call.given.call,
+        args=call.given.args,
+        snapshot=call.given.snapshot,
         outcome=Outcome.UNKNOWN,
-        started=when,
+        started=earlier.started if earlier else when,
     )
 
 
@@ -358,10 +360,23 @@ def _has_result(given: UndoInput) -> bool:
 
 
 async def _close_forward(
+    step: RecordedStep, call: _ScheduledCall, event: HistoryEvent, converter: DataConverter, when: datetime
+) -> RecordedStep:
+    """Return a step with the outcome that the end of an attempt shows. No refusal rules out an earlier attempt."""
+    step = await _close_attempt(step, call.task, event, converter, when)
+    # An activity with ``if_lost`` that no process takes leaves open whether the one before it has arrived.
+    is_unconfirmed = call.given.if_lost and _was_not_taken(event)
+    if not call.given.repeated and not is_unconfirmed:
+        return step
+    outcome = Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome
+    return _change(step, outcome=outcome, stray_attempt=True)
+
+
+async def _close_attempt(
     step: RecordedStep, task: Scheduled, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
-    """Return a step with the outcome that the end of its call's activity shows. After a timeout, it stays unknown."""
-    # No process has taken the last attempt. That rules out an effect only if there was no attempt before it.
+    """Return a step with the outcome of one activity of its call. After a timeout, it stays unknown."""
+    # In the histories of 0.4, an activity may have had several attempts, of which no process has taken the last.
     if _was_not_taken(event) and task.retry_policy.maximum_attempts == 1:
         return _change(step, outcome=Outcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
 
@@ -390,8 +405,8 @@ def _was_not_taken(event: HistoryEvent) -> bool:
 
 def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
     """Return a step with its call's answer: a result, a failure, or that the call is pending."""
-    # Temporal retries only an attempt that got no definite answer.
-    step = _change(step, stray_attempt=output.attempt > 1)
+    # In 0.4, Temporal retried an attempt that got no definite answer within its activity.
+    step = _change(step, stray_attempt=output.attempt > step.call.attempt)
     if output.pending is not None:
         return _awaiting(step, output.pending, when)
 
@@ -425,7 +440,7 @@ async def _close_probe(
     # A call that has landed without a usable result, say a result that is too large, stays unknown.
     if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
-    return _change(step, outcome=Outcome.DONE, result=probed.result)
+    return _change(step, outcome=Outcome.DONE, result=probed.result, snapshot=probed.snapshot or step.snapshot)
 
 
 def _awaiting(step: RecordedStep, pending: Pending, when: datetime) -> RecordedStep:

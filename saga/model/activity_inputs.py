@@ -34,6 +34,7 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
+"""The failure of an attempt whose outcome is unknown. Its detail is the ``FaultKind``."""
 
 CONFLICT = "UndoConflict"
 """The failure of an undo that would have overwritten another party's change. Its detail is the ``Conflict``."""
@@ -61,10 +62,11 @@ class StepInput(Frozen):
     """The input of a forward call, a read or a probe. With ``left_out``, a probe reads the rest from the history.
 
     Attributes:
-        repeated: An earlier activity may have made the call: before a reset, or in a process that was lost.
+        repeated: An earlier attempt has got no answer, and may still take effect.
         sending: For a call on the queue of a single process, how many activities it has had before this one.
         if_lost: The call must be made only if that process has not received the previous one of those activities.
         has_rate_slot: The saga has waited for the slot that an earlier activity reserved at the rate limit.
+        recovering: What the probe finds takes the place of the call's lost answer.
     """
 
     call: StepContext
@@ -75,12 +77,13 @@ class StepInput(Frozen):
     sending: int = Field(default=0, exclude_if=not_)
     if_lost: bool = Field(default=False, exclude_if=not_)
     has_rate_slot: bool = Field(default=False, exclude_if=not_)
+    recovering: bool = Field(default=False, exclude_if=not_)
 
 
 class CallFailure(Frozen):
     """Why a call that returned an answer did not succeed. With the outcome ``unknown``, its undo runs.
 
-    ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
+    ``busy``: the attempt has had no effect, and a later one may succeed. ``retry_after``: the provider's delay, if any.
     ``rate_slot_in``: the call was not made, and has reserved the slot of its rate limit that comes after this time.
     """
 
@@ -99,7 +102,7 @@ class CallFailure(Frozen):
 
 
 class StepOutput(Frozen):
-    """The answer to a forward call, and the attempt that got it. No earlier attempt has a known outcome."""
+    """The answer to a forward call, and the attempt that got it."""
 
     result: JsonObject | None
     attempt: int
@@ -159,6 +162,7 @@ class ProbeOutput(Frozen):
 
     answer: ProbeAnswer
     result: JsonObject | None = None
+    snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: str = Field(default="", exclude_if=lambda failure: not failure)
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)

@@ -8,7 +8,7 @@
     │   │   ├── ToolBusy             another saga holds a lock that the call needs
     │   │   ├── UndoConflict         an undo would overwrite somebody else's change: a person decides
     │   │   └── PolicyRefused        the saga's policy did not let the call run
-    │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
+    │   └── ToolUnavailable          retried or probed; at the recovery deadline the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── IdempotencyError             use a new key for a new request; nothing was done
@@ -24,6 +24,7 @@
 """
 
 from datetime import datetime, timedelta
+from enum import StrEnum
 from typing import Any
 
 from temporalio.exceptions import ApplicationError, TemporalError
@@ -106,7 +107,7 @@ class PresumedRefusal(ToolRefused):
 
     An example is LangChain's ``ToolException`` without a cause. The undo is harmless if the call had no effect.
 
-    ``busy``: the provider asks for a later retry. ``retry_after``: the delay that it asks for, if it gives one.
+    ``busy``: the request was never sent or got HTTP 429, and is retried. ``retry_after``: the provider's delay, if any.
     """
 
     def __init__(self, message: str, *, busy: bool = False, retry_after: timedelta | None = None) -> None:
@@ -146,17 +147,42 @@ class PolicyRefused(ToolRefused):
         self.rule = rule
 
 
+class FaultKind(StrEnum):
+    """What the failure of an attempt says about its request, and about another attempt.
+
+    Attributes:
+        REJECTED: The request was never sent, or got HTTP 429 or 503.
+        UNANSWERED: It may still take effect, as after a timeout, a broken connection or another server error.
+        UNRECOGNIZED: It may still take effect, and nothing shows that the error will pass.
+        PERMANENT: The same request is expected to fail again, as after HTTP 400.
+    """
+
+    REJECTED = "rejected"
+    UNANSWERED = "unanswered"
+    UNRECOGNIZED = "unrecognized"
+    PERMANENT = "permanent"
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether such a fault is expected to pass, so that it is retried until the recovery deadline."""
+        return self in {FaultKind.REJECTED, FaultKind.UNANSWERED}
+
+
 class ToolUnavailable(ToolError):
     """The provider could not answer now; the call may have had its effect.
 
     Args:
         message: The provider's error.
         retry_after: How long to wait before the next attempt, if the provider says so (Retry-After, RFC 9110).
+        kind: For internal use: how Countermand has classified another exception.
     """
 
-    def __init__(self, message: str, *, retry_after: timedelta | None = None) -> None:
+    def __init__(
+        self, message: str, *, retry_after: timedelta | None = None, kind: FaultKind = FaultKind.UNANSWERED
+    ) -> None:
         super().__init__(message)
         self.retry_after = retry_after
+        self.kind = kind
 
 
 class ToolDeclarationError(CountermandError):

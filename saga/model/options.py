@@ -54,12 +54,13 @@ class Guarantees:
     Args:
         idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
             call is retried, and can be undone without its result.
-        single_write: The tool sends one request that writes, and its client does not repeat it by itself. HTTP 429
-            then shows that the call had no effect, so it is made again later, even without a key.
+        single_write: The tool's last request is its only write, and its client does not repeat it by itself. A refused
+            connection or HTTP 429 then shows that the call had no effect, so it is resent even without key or probe.
         rejects_late_calls: The provider refuses a call that arrives after its undo, so the saga need not watch for one.
         late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
-            default five minutes, or the timeout of an attempt if that is longer. For this time, a step that was undone
-            is checked again and again in the background, and keeps its locks.
+            default five minutes, or the timeout of an attempt if that is longer. Without a key, the call is resent only
+            after this time, and an irreversible one only if this is declared. A step that was undone is checked for
+            this time in the background, and keeps its locks.
 
     Example::
 
@@ -85,7 +86,7 @@ class Execution:
         timeout: The time limit of one attempt. By default 10 seconds; five minutes for an effect that has neither a key
             nor a probe; and none for a read that its graph runs without the saga.
         lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy.
-        max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
+        max_attempts: The most attempts at a call. By default, only ``SagaOptions.recovery_timeout`` limits them.
         undo_timeout: The time limit of one attempt at the undo; by default five minutes, or with a ``timeout``, that
             time and at least 10 seconds.
         undo_attempts: Attempts at the undo while the saga's caller waits; by default ``max_attempts``, and at least 5.

@@ -2,12 +2,13 @@
 
 from datetime import datetime, timedelta
 from enum import StrEnum
+from typing import Self
 
 from pydantic import Field
 
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.policy import Money
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, Text
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, StepContext, Text
 from countermand.saga.model.wording import as_time, without_detail
 
 
@@ -196,14 +197,14 @@ class StepReport(Frozen):
 
 
 class PendingStep(Frozen):
-    """A call or an undo that its provider has not finished yet; see ``Pending``.
+    """A call or an undo that its provider has not finished yet (see ``Pending``), or a call that is being recovered.
 
     Attributes:
         step_no: The step's number, from 1.
         tool: The tool's name.
         key: The idempotency key by which a ``Completion`` identifies it.
         undo: True if it is the step's undo that is pending.
-        reference: The provider's id for the request.
+        reference: The provider's id for the request; empty for a call that is being recovered.
         deadline: When the saga stops waiting.
         message: What it is waiting for, in words for the user.
         url: Where the user has to act, if anywhere.
@@ -219,6 +220,26 @@ class PendingStep(Frozen):
     message: Text
     url: str | None
     poll_after: timedelta
+
+    @classmethod
+    def for_recovery(cls, tool: str, call: StepContext, deadline: datetime) -> Self:
+        """Describe a call that has met a fault, and is retried or probed until the deadline."""
+        return cls(
+            step_no=call.step_no,
+            tool=tool,
+            key=call.key,
+            undo=False,
+            reference="",
+            deadline=deadline,
+            message="its provider to recover from a fault",
+            url=None,
+            poll_after=timedelta(),
+        )
+
+    @property
+    def is_recovery(self) -> bool:
+        """Whether the call has met a fault, as opposed to being accepted by its provider."""
+        return not self.reference
 
     def __str__(self) -> str:
         subject = f"the undo of {self.tool}" if self.undo else self.tool
@@ -376,7 +397,7 @@ class SagaReport(Frozen):
         residuals: The effects that are not known to be gone after it was rolled back, stopped or revoked.
         approvals: The calls that wait for a person's approval now.
         lock_waits: The locks that its steps are waiting for.
-        pending: The calls and undos that their providers have not finished.
+        pending: The calls and undos that their providers have not finished, and the calls that are being recovered.
         plan: The steps that it would have made, if it is the dry run of a graph or a block.
     """
 

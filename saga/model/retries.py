@@ -1,9 +1,10 @@
 """Timeouts and retries of a tool's forward call, its undo and its probe, and of work that outlives a saga."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
 from typing import Final, Literal
 
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, Frozen
 
 CALL_TIMEOUT = timedelta(seconds=10)
 """The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
@@ -11,8 +12,14 @@ CALL_TIMEOUT = timedelta(seconds=10)
 LATE_WINDOW = timedelta(minutes=5)
 """How long an unanswered request is expected by default. Gateways give up after 30 to 60 s, and writes land later."""
 
+PROBE_LAG = timedelta(seconds=10)
+"""How long a probe is assumed to miss a write that has landed, if its tool declares no ``late_calls_within``."""
+
 SHORT_WAIT = timedelta(seconds=10)
-"""The most that a caller, or a process that exits, waits for a late request. A longer watch runs in the background."""
+"""The most that a process which exits waits for a late request. A longer watch runs in the background."""
+
+MIN_ATTEMPTS = 3
+"""The attempts that a call gets whatever its deadline, if a retry is safe. An unrecognized error gets no more."""
 
 UNDO_ATTEMPTS = 5
 """The default undo attempts while the saga's caller waits. Their 7.5 seconds of pauses let a provider restart."""
@@ -25,9 +32,6 @@ LONGEST_RETRY_PAUSE = timedelta(seconds=5)
 
 MAX_RATE_WAIT = timedelta(minutes=4)
 """How long a running attempt may wait for its provider's rate limit. It ends before the default ``LATE_WINDOW``."""
-
-BUSY_ATTEMPTS = 6
-"""The attempts at a call whose provider is busy. Their pauses total 31 seconds, unless the provider sets them."""
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)
 """A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""
@@ -42,13 +46,33 @@ LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""
 
 
+_LONGEST_RETRY_AFTER = timedelta(hours=1)
+
+
+def backoff(retries: int, recovery_timeout: timedelta) -> timedelta:
+    """The pause after this many retries. It doubles up to 5 seconds, or up to a twentieth of a longer recovery."""
+    longest = max(LONGEST_RETRY_PAUSE, recovery_timeout / 20)
+    return min(FIRST_RETRY_PAUSE * 2 ** min(retries, 20), longest)
+
+
+def timeout_past_pivot(recovery_timeout: timedelta) -> timedelta:
+    """The recovery timeout of a saga that can't roll back any more, so that giving up would need a person."""
+    if not recovery_timeout:
+        return recovery_timeout
+    return max(recovery_timeout, BACKGROUND_RECOVERY_TIMEOUT)
+
+
 def parse_retry_after(header: str) -> timedelta | None:
-    """The delay in a ``Retry-After`` header (RFC 9110), at most a minute; None unless it is given in seconds."""
-    if not header.isdecimal():
-        return None
-    # Python refuses to parse an integer with thousands of digits.
-    seconds = int(header[:9])
-    return timedelta(seconds=min(seconds, 60))
+    """The delay in a ``Retry-After`` header (RFC 9110), at most an hour; None unless it is seconds or a date."""
+    if header.isdecimal():
+        # Python refuses to parse an integer with thousands of digits.
+        delay = timedelta(seconds=int(header[:9]))
+    else:
+        try:
+            delay = parsedate_to_datetime(header) - datetime.now(UTC)
+        except (TypeError, ValueError, OverflowError):
+            return None
+    return max(timedelta(), min(delay, _LONGEST_RETRY_AFTER))
 
 
 RETRY_ACTIVITY = "RetryActivity"

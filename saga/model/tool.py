@@ -130,6 +130,15 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         return self.guarantees.idempotent or self.effect is Effect.READ
 
     @property
+    def may_resend_after_probe(self) -> bool:
+        """Whether a call without a key may be resent once its probe has found nothing for long enough.
+
+        No undo could remove the duplicate of an irreversible call, so its tool has to declare how long that is.
+        """
+        is_bounded = self.effect is not Effect.IRREVERSIBLE or self.guarantees.late_calls_within is not None
+        return self.probe is not None and is_bounded
+
+    @property
     def first_name(self) -> str:
         """The name under which the tool was first released. Its ``once_per`` actions keep that name."""
         return self.formerly[0] if self.formerly else self.name
@@ -227,12 +236,18 @@ class Guarantee(Frozen):
         return f"{summary}. To raise it: {self.to_raise}" if self.to_raise else summary
 
 
+def _recovery_of(tool: ToolSpec) -> str:
+    if tool.repeatable:
+        return "retried, then"
+    return "probed until it is found or can be resent, or else" if tool.may_resend_after_probe else "not resent, but"
+
+
 def guarantee_of(tool: ToolSpec) -> Guarantee:
     """The guarantee that follows from what a tool declares."""
     if tool.effect is Effect.READ:
         return Guarantee(level="read", meaning="it has no effect")
 
-    opening = "an unanswered call is retried, then" if tool.repeatable else "an unanswered call is not retried, but"
+    opening = f"an unanswered call is {_recovery_of(tool)}"
     window = f"{tool.late_window.total_seconds():g} s"
     if tool.fenced:
         return Guarantee(level="fenced", meaning=f"{opening} undone for good")

@@ -205,11 +205,13 @@ class ProbeAnswer(StrEnum):
     Attributes:
         LANDED: The provider has the call's effect.
         NOT_LANDED: The provider does not have it.
+        INCOMPLETE: It has a part of the effect, and the tool would add only the rest if it were called again.
         UNKNOWN: The probe can't tell.
     """
 
     LANDED = "landed"
     NOT_LANDED = "not_landed"
+    INCOMPLETE = "incomplete"
     UNKNOWN = "unknown"
 
 
@@ -230,12 +232,18 @@ class Probed(Generic[ResultT]):
 
 HEAL_FOR = timedelta(hours=24)
 
+INTERACTIVE_RECOVERY_TIMEOUT = timedelta(seconds=30)
+BACKGROUND_RECOVERY_TIMEOUT = timedelta(minutes=10)
+"""The default ``recovery_timeout`` of a run for which a person waits, and of a batch's line."""
+
 
 class SagaOptions(Frozen):
     """How a saga runs; travels in the workflow's start input.
 
     Attributes:
-        max_attempts: Attempts at a forward call whose tool sets no other number.
+        recovery_timeout: How long a call is retried or probed after its first fault, before the saga rolls back. By
+            default 30 seconds, and 10 minutes for a batch's line. With zero, only three quick, safe attempts are made.
+        max_attempts: The most attempts at a call whose tool sets no such limit. By default, only the time is limited.
         heal_for: How long an unavailable undo is retried in the background before the saga needs attention.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
             server has no such attribute (a workflow on the time-skipping test server hangs on it).
@@ -243,7 +251,13 @@ class SagaOptions(Frozen):
             others can send updates to Temporal too, as on a shared machine's development server.
     """
 
-    max_attempts: int = Field(default=3, ge=1, le=100)
+    recovery_timeout: timedelta | None = Field(default=None, ge=timedelta(), exclude_if=lambda time: time is None)
+    max_attempts: int | None = Field(default=None, ge=1, le=100, exclude_if=lambda attempts: attempts is None)
     heal_for: timedelta = Field(default=HEAL_FOR, ge=timedelta(), exclude_if=lambda time: time == HEAL_FOR)
     visibility: bool = True
     approver: str = Field(default="", exclude_if=lambda approver: not approver)
+
+    @property
+    def recovery_time(self) -> timedelta:
+        """The ``recovery_timeout``, or else the default of a saga for which a person waits."""
+        return INTERACTIVE_RECOVERY_TIMEOUT if self.recovery_timeout is None else self.recovery_timeout

@@ -32,7 +32,7 @@ from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.model.errors import NotCalled, NotStarted, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import FaultKind, NotCalled, NotStarted, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import LATE
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, Retry
@@ -193,6 +193,8 @@ def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
     if attempt.cancelled():
         return True
     error = attempt.exception()
+    if isinstance(error, ToolUnavailable):
+        return error.kind is not FaultKind.REJECTED
     return error is not None and not isinstance(error, ToolRefused)
 
 
@@ -263,7 +265,7 @@ async def _await_start(outcome: Future[T], started: Future[None]) -> None:
     """Wait for a call's code to start, with the attempt's time limit suspended. Raises ``NotStarted``."""
     running = _running.get()
     if running is None or not running.allowance or running.limit is None:
-        # There is no time limit to suspend, or no allowance: only the first attempt at a call has one.
+        # There is no time limit to suspend, or no allowance: a repeat of an unanswered call has none.
         return
     # An attempt has its allowance only once. Any later wait counts against its time limit.
     allowance = running.allowance

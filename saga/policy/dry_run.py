@@ -34,7 +34,7 @@ class DryRun:
         """
         tool = call.tool
         try:
-            price = call.price or await call_price(tool, call.args)
+            price = call.price or await call_price(tool, call.args, guard.saga.options.recovery_time)
         except ToolRefused:
             # Say the price depends on a simulated result. The plan then shows the call without a price.
             price = None

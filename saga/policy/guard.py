@@ -467,7 +467,7 @@ class Guard:
         if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
         try:
-            return replace(call, price=await call_price(call.tool, call.args))
+            return replace(call, price=await call_price(call.tool, call.args, self.saga.options.recovery_time))
         except ToolRefused as error:
             self.saga.check_open()
             if self.is_dry_run and is_simulated(call.args):
@@ -485,7 +485,7 @@ class Guard:
             saga_id=self.saga.id, step_no=step.step_no, key=call_key_of(step), principal=self.saga.principal
         )
         try:
-            snapshot = await call_read(Step(call.tool, context, call.args))
+            snapshot = await call_read(Step(call.tool, context, call.args), self.saga.options.recovery_time)
         except ToolRefused:
             self.saga.check_open()
             return call

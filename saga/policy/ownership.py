@@ -19,6 +19,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
+from countermand.saga.execution.activity_calls import despite_outage
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.activity_inputs import OwnsInput, owns_name
 from countermand.saga.model.errors import PolicyRefused
@@ -194,7 +195,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
         retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
     )
     try:
-        foreign: str = await despite_late_heartbeats(first_foreign)
+        foreign: str = await despite_outage(partial(despite_late_heartbeats, first_foreign), saga.options.recovery_time)
     except ActivityError as error:
         # If the activity has failed because the saga is stopping, that is the error to raise.
         saga.check_open()

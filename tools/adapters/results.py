@@ -10,6 +10,7 @@ without a return annotation, that gives::
     Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
     an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
     an open connection   its text                 None: only the process that has the object can undo the call
+    (it was lost)        what a probe has found   ["found", ""]
 
 With an annotation such as ``-> Decimal`` or ``-> tuple[int, str]``, pydantic rebuilds the exact value from the JSON
 alone, and ``EXACT_VALUE`` is absent.
@@ -23,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
+from types import NoneType
 from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints
 
 from langchain_core.documents import Document
@@ -39,7 +41,7 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE, difference
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.functions import hints_of
-from countermand.tools.results import Results, has_fields_as_dict
+from countermand.tools.results import Results, as_text, has_fields_as_dict
 
 _WRAPPED = "result"
 """The field that holds a value which is not a JSON object."""
@@ -48,6 +50,7 @@ _WRAPPED = "result"
 _LITERAL = "literal"
 _PACKED = "msgpack"
 _CONVERTED = "converted"
+_FOUND = "found"
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
@@ -88,6 +91,7 @@ class AnyResults(Results):
     def __init__(self, annotation: object, pick: Callable[[Any], object] = lambda value: value) -> None:
         super().__init__(ExternalResult)
         self._pick = pick
+        self._annotation = annotation
         # An undo can ask for a field by name only if every result has it: those of a TypedDict or of a dataclass.
         self.fields = set(getattr(annotation, "__required_keys__", ()))
         if dataclasses.is_dataclass(annotation):
@@ -128,6 +132,25 @@ class AnyResults(Results):
                 exact = [_CONVERTED, ""]
         return ExternalResult.model_validate({**fields, EXACT_VALUE: exact})
 
+    @override
+    def record_found(self, found: JsonValue) -> BaseModel | None:
+        if Command in _declared_classes(self._annotation):
+            # The graph would continue without the tool's update of its state.
+            return None
+        return ExternalResult.model_validate({**_as_fields(found), EXACT_VALUE: [_FOUND, ""]})
+
+    def _restore_found(self, fields: JsonObject) -> object:
+        """Give what a probe has found the type of the tool's result. Raises ``ToolRefused`` if it has no such form."""
+        if self._annotation in (None, NoneType):
+            return None
+        found = _unwrapped(fields)
+        if found is not None:
+            if self._annotation is str:
+                return as_text(found)
+            with suppress(ValidationError):
+                return self._from_json(fields)
+        raise ToolRefused("the call has had its effect, but its result was lost: let a probe return that result")
+
     def _packed(self, value: object) -> list[str] | None:
         """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""
         try:
@@ -152,6 +175,8 @@ class AnyResults(Results):
         if exact is None:
             raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
         kind, encoded, *class_names = exact
+        if kind == _FOUND:
+            return self._restore_found(fields)
         if kind == _CONVERTED:
             return as_plain(recorded)
         if kind == _LITERAL:
@@ -199,6 +224,11 @@ class _Converted(dict[str, object]):
         if name not in self:
             raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: declare record=")
         return self[name]
+
+
+def is_lost(recorded: JsonObject) -> bool:
+    """Whether a record stands for a result that was lost, and has only what a probe has found instead."""
+    return recorded.get(EXACT_VALUE) == [_FOUND, ""]
 
 
 def as_plain(recorded: BaseModel) -> object:

@@ -282,7 +282,7 @@ def _has_running_timer(events: Sequence[HistoryEvent]) -> bool:
 
 
 def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
-    """Return how often each step was tried, by its number. Temporal records that when the activity has ended."""
+    """Return how often each step was tried, by its number. Temporal records an attempt when it has ended."""
     step_by_event_id: dict[int, int] = {}
     attempts: dict[int, int] = {}
     for event in events:
@@ -295,7 +295,8 @@ def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
         if activity_id.startswith(STEP) and number.isdigit():
             step_by_event_id[event.event_id] = int(number)
         if started.scheduled_event_id in step_by_event_id:
-            attempts[step_by_event_id[started.scheduled_event_id]] = started.attempt
+            no = step_by_event_id[started.scheduled_event_id]
+            attempts[no] = attempts.get(no, 0) + started.attempt
     return attempts
 
 

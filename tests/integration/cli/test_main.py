@@ -47,7 +47,7 @@ def test_every_commands_help_has_json_an_example_and_exit_codes(
 @pytest.mark.parametrize(
     ("name", "value", "problem"),
     [
-        ("MAX_ACTIVITY_RETRIES", "lots", "COUNTERMAND_MAX_ACTIVITY_RETRIES='lots': Input should be a valid integer"),
+        ("RECOVERY_SECONDS", "lots", "COUNTERMAND_RECOVERY_SECONDS='lots': Input should be a valid number"),
         ("TEMPORAL_HOST", "localhost", "COUNTERMAND_TEMPORAL_HOST='localhost': not of the form host:port"),
         ("TEMPORAL_HOST", "localhost:99999", "COUNTERMAND_TEMPORAL_HOST='localhost:99999': not of the form host:port"),
         ("REDIS_URL", "redi://user:secret@host", "COUNTERMAND_REDIS_URL='redi://…@host': unknown scheme 'redi': use"),
@@ -78,13 +78,13 @@ def test_every_invalid_setting_has_its_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COUNTERMAND_TEMPORAL_HOST", "localhost")
-    monkeypatch.setenv("COUNTERMAND_MAX_ACTIVITY_RETRIES", "0")
+    monkeypatch.setenv("COUNTERMAND_RECOVERY_SECONDS", "-1")
 
     assert main.run(["saga", "list"]) == 2
 
     assert capsys.readouterr().err == (
         "error: COUNTERMAND_TEMPORAL_HOST='localhost': not of the form host:port, such as localhost:7233\n"
-        "error: COUNTERMAND_MAX_ACTIVITY_RETRIES='0': Input should be greater than or equal to 1\n"
+        "error: COUNTERMAND_RECOVERY_SECONDS='-1': Input should be greater than or equal to 0\n"
     )
 
 

@@ -16,6 +16,7 @@ from countermand.saga.model.types import Effect, Frozen
 from countermand.tools import ProbeAnswer
 from countermand.tools.objects import Access
 from countermand.tools.restoring import with_restore
+from countermand.tools.results import Results
 from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0
@@ -186,7 +187,7 @@ def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     async def sets() -> dict[str, bool]:
         return {"changed": True}
 
-    return with_restore(tool, Access(read=read, write=write, sets=sets))
+    return with_restore(tool, Access(read=read, write=write, sets=sets), Results(Made))
 
 
 PENDING = (

@@ -147,13 +147,13 @@ async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
 
     for name, value in production.items():
         monkeypatch.setenv(name, value)
-    sagas = Countermand(settings=(own := Settings(max_activity_retries=7)))
+    sagas = Countermand(settings=(own := Settings(recovery_seconds=7)))
 
     with isolated(sagas):
         private = sagas.settings
         async with sagas.transaction():
             await hold_seat("1A")
 
-    assert (held, private.max_activity_retries, private.state_folder.exists()) == (["1A"], 7, False)
+    assert (held, private.recovery_seconds, private.state_folder.exists()) == (["1A"], 7, False)
     assert sagas.settings is own
     assert production.items() <= os.environ.items()

@@ -1,0 +1,495 @@
+"""Forward recovery: resolves a failed attempt at a call, so that its saga continues instead of rolling back.
+
+One table decides for all tools. The ``read`` of a ``restorable`` tool is its probe::
+
+    evidence                                                    action
+    the probe finds the effect                                  the step is done, with what the probe has found
+    the attempt certainly had no effect                         resend
+    the provider takes keys, or the call only reads             resend
+    the request was rejected, and the probe finds nothing       resend once the probe can't be lagging any more
+    the request may still land, and the probe finds nothing     resend once ``late_calls_within`` has passed
+    nothing can tell                                            give up: the step is in doubt
+
+Say a tool has a probe and no key, and declares ``late_calls_within`` of 5 seconds::
+
+    0.0 s    attempt 1 times out
+    0.2 s    the probe finds nothing, which proves nothing yet; likewise at 0.6, 1.4 and 3.0 s
+    5.0 s    the probe still finds nothing, so the request was lost
+    5.0 s    attempt 2 succeeds
+
+Recovery ends at its deadline, which counts from the call's first fault. The step then fails, and its saga rolls back.
+A saga that is past its pivot can't roll back, so its recovery continues in the background.
+"""
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from enum import Enum, auto
+
+from temporalio import workflow
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
+
+from countermand.saga.execution.activity_calls import call_forward, call_probe, fault_kind_of, was_not_taken
+from countermand.saga.execution.journal import limit_reached
+from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.step import Step
+from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, UNAVAILABLE, ProbeOutput, StepOutput
+from countermand.saga.model.errors import FaultKind
+from countermand.saga.model.in_workflow import missed_heartbeat, wait_until, workflow_logger
+from countermand.saga.model.reports import CauseKind, PendingStep
+from countermand.saga.model.retries import MIN_ATTEMPTS, PROBE_LAG, SHORT_WAIT, backoff, timeout_past_pivot
+from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
+
+NO_RESULT = "it landed, but its result is not known, or is over max_bytes"
+
+_ANNOUNCE_AFTER = timedelta(seconds=1)
+"""A shorter recovery is not shown to the user."""
+
+_QUICK_TAKEOVERS = 2
+"""After this many attempts that miss their heartbeats, the workers are more likely to be slow than dead."""
+
+
+@dataclass(frozen=True)
+class _Fault:
+    """Why an attempt has no result.
+
+    Attributes:
+        kind: Whether another attempt may succeed, and whether this one may still take effect.
+        cause: The cause of the rollback, if the step fails with this fault.
+        message: The explanation.
+        had_no_effect: Whether that is certain for this attempt. An earlier one may still take effect.
+        retry_after: The pause that the provider has asked for, if any.
+        answer: The activity's output, if it has returned one.
+        not_called: Whether the tool's code has not reached its provider, and is run again when its run is resumed.
+    """
+
+    kind: FaultKind
+    cause: CauseKind
+    message: str
+    had_no_effect: bool = False
+    retry_after: timedelta | None = None
+    answer: StepOutput | None = None
+    not_called: bool = False
+
+
+_MADE_BEFORE_RESET = _Fault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, "it was sent before its workflow was reset")
+
+
+class _Action(Enum):
+    """What a round of the recovery has decided."""
+
+    RESEND = auto()
+    WAIT = auto()
+    STOP = auto()
+
+
+class ForwardRecovery:
+    """Makes the attempts at one call, until its step has an outcome or is pending at its provider."""
+
+    def __init__(self, ledger: Ledger, step: Step) -> None:
+        self._ledger = ledger
+        self._step = step
+        self._tool = step.tool
+        self._timeout = ledger.options.recovery_time
+        self._max_attempts = step.tool.execution.max_attempts or ledger.options.max_attempts
+
+        self._attempts = 0
+        self._unrecognized_errors = 0
+        self._missed_heartbeats = 0
+        self._pauses = 0
+        # When the deadline began to count, and the client's request for which it counts.
+        self._began: datetime | None = None
+        self._request = step.call.request
+        # From when on an empty probe allows a resend without a key, and from when on it proves that there is no effect.
+        self._resend_from = workflow.now()
+        self._may_land_until = workflow.now()
+        # The latest probe since the latest attempt.
+        self._probed: ProbeOutput | None = None
+
+    async def run(self) -> None:
+        """Record the call's outcome in its step. Raises ``CancelledError`` if that interrupts an attempt."""
+        step = self._step
+        if step.stray_attempt:
+            self._attempts = 1
+            fault = _MADE_BEFORE_RESET
+        else:
+            fault = await self._attempt()
+        try:
+            while fault is not None:
+                self._note(fault)
+                if not await self._recover(fault):
+                    await self._conclude(fault)
+                    return
+                fault = await self._attempt()
+        finally:
+            step.recovery = None
+            step.releases_caller = False
+
+    # One attempt.
+
+    async def _attempt(self) -> _Fault | None:
+        """Make an attempt. Returns its fault; or None once its answer is recorded in the step."""
+        step = self._step
+        self._attempts += 1
+        self._probed = None
+        step.call = step.call.model_copy(update={"attempt": self._attempts})
+        request = step.call.request
+        try:
+            output = await self._send_within_rate_limit()
+        except ActivityError as error:
+            if missed_heartbeat(error):
+                self._missed_heartbeats += 1
+            return self._fault_of(error, was_adopted=step.call.request != request)
+
+        failure = output.failure
+        if failure is None or not (failure.busy or failure.rate_slot_in):
+            _record_answer(step, output)
+            return None
+        return _Fault(
+            FaultKind.REJECTED,
+            CauseKind.UNAVAILABLE,
+            failure.message,
+            had_no_effect=True,
+            retry_after=failure.retry_after,
+            answer=output,
+        )
+
+    async def _send_within_rate_limit(self) -> StepOutput:
+        """Send the call. If its activity only reserves a rate slot, wait for that slot and send it again."""
+        can_retry = self._tool.repeatable and self._has_attempts_left
+        expects_takeover = can_retry and self._missed_heartbeats < _QUICK_TAKEOVERS
+        has_slot = False
+        while True:
+            output = await call_forward(
+                self._step, can_retry=can_retry, expects_takeover=expects_takeover, has_rate_slot=has_slot
+            )
+            delay = output.failure.rate_slot_in if output.failure else None
+            if delay is None:
+                return output
+            slot = workflow.now() + delay
+            await self._sleep(delay, wakes_on_adoption=False)
+            if self._is_interrupted:
+                return output
+            # After an outage, the calls whose slots have passed must not all be sent at once.
+            has_slot = workflow.now() - slot < SHORT_WAIT
+
+    def _fault_of(self, error: ActivityError, *, was_adopted: bool) -> _Fault:
+        """Describe an attempt whose activity has failed."""
+        step = self._step
+        reason = error.cause
+        if was_not_taken(error):
+            message = "not run, because its process did not take the call"
+            return _Fault(FaultKind.REJECTED, CauseKind.REFUSED, message, had_no_effect=True)
+        if isinstance(reason, CancelledError):
+            # An adoption cancels the activity that is on the lost process's queue.
+            kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
+            return _Fault(kind, CauseKind.CANCELLED, "cancelled while it ran")
+        if not isinstance(reason, ApplicationError):
+            return _Fault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error))
+
+        if reason.type == REFUSED:
+            return self._refusal(reason, has_next_caller=was_adopted or step.orphaned)
+        is_from_tool = reason.type == UNAVAILABLE
+        return _Fault(
+            fault_kind_of(error),
+            CauseKind.UNAVAILABLE if is_from_tool else CauseKind.UNKNOWN,
+            reason.message if is_from_tool else str(reason),
+            retry_after=reason.next_retry_delay,
+        )
+
+    def _refusal(self, reason: ApplicationError, *, has_next_caller: bool) -> _Fault:
+        """Describe a refused attempt. That is the call's outcome only if no earlier attempt can take effect."""
+        not_called = NOT_CALLED in reason.details
+        if not_called:
+            # The code's caller has left. The run that takes its place can make the call.
+            kind = FaultKind.REJECTED if has_next_caller else FaultKind.PERMANENT
+        else:
+            # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
+            kind = FaultKind.UNRECOGNIZED if self._step.stray_attempt else FaultKind.PERMANENT
+        return _Fault(kind, CauseKind.REFUSED, reason.message, had_no_effect=True, not_called=not_called)
+
+    def _note(self, fault: _Fault) -> None:
+        """Start the deadline at the first fault, and work out for how long this one may hide an effect."""
+        now = workflow.now()
+        self._began = self._began or now
+        if not fault.kind.is_transient:
+            self._unrecognized_errors += 1
+        if fault.had_no_effect or self._tool.effect is Effect.READ:
+            return
+
+        self._step.stray_attempt = True
+        self._may_land_until = now + self._tool.late_window
+        resend_from = self._may_land_until
+        if fault.kind is FaultKind.REJECTED and self._tool.guarantees.late_calls_within is None:
+            # No request is on its way. But the tool may have written before it, or a proxy may have forwarded it.
+            resend_from = now + PROBE_LAG
+        self._resend_from = max(self._resend_from, resend_from)
+
+    # Between two attempts.
+
+    async def _recover(self, fault: _Fault) -> bool:
+        """Wait and probe. Returns True if the call is to be sent again, and False if it is found or given up."""
+        if not self._may_recover_from(fault):
+            return False
+        retry_after = fault.retry_after
+        while await self._pause(retry_after):
+            retry_after = None
+            action = await self._decide()
+            if action is _Action.RESEND:
+                return await self._has_caller()
+            if action is _Action.STOP:
+                break
+        return False
+
+    def _may_recover_from(self, fault: _Fault) -> bool:
+        """Whether waiting can resolve a fault."""
+        if not self._has_attempts_left or self._unrecognized_errors >= MIN_ATTEMPTS:
+            return False
+        if fault.kind is FaultKind.PERMANENT:
+            # With a key, a retry is harmless and quick. It may succeed after all, as with a refreshed token.
+            is_error_of_tool = fault.cause is CauseKind.UNAVAILABLE
+            return self._tool.repeatable and is_error_of_tool and not fault.not_called
+        return self._tool.repeatable or self._tool.probe is not None or not self._step.stray_attempt
+
+    async def _decide(self) -> _Action:
+        """Apply the table at the top of this module."""
+        step = self._step
+        if not step.stray_attempt or self._tool.probe is None:
+            return _Action.RESEND
+
+        asked_at = workflow.now()
+        probed = await self._probe()
+        if probed.answer is ProbeAnswer.LANDED or probed.pending is not None or self._is_interrupted:
+            return _Action.STOP
+        if self._tool.repeatable:
+            # A key can expire, and some providers answer a repeated one with an error. So the probe has to answer.
+            return _Action.WAIT if step.probe_unavailable else _Action.RESEND
+        return self._decide_without_key(probed, asked_at)
+
+    def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _Action:
+        """Decide on a call that its probe has not found, and that would have a second effect if it had landed."""
+        step = self._step
+        if step.probe_unavailable or probed.too_early:
+            return _Action.WAIT
+        if probed.answer is ProbeAnswer.UNKNOWN or probed.failure:
+            return _Action.STOP
+
+        is_window_over = asked_at >= self._may_land_until
+        if is_window_over and probed.answer is ProbeAnswer.NOT_LANDED:
+            step.stray_attempt = False
+        if self._tool.may_resend_after_probe:
+            return _Action.RESEND if asked_at >= self._resend_from else _Action.WAIT
+        return _Action.STOP if is_window_over else _Action.WAIT
+
+    async def _probe(self) -> ProbeOutput:
+        self._probed = await call_probe(self._step, recovering=True)
+        return self._probed
+
+    async def _pause(self, retry_after: timedelta | None) -> bool:
+        """Wait for the next round, and return whether there is one."""
+        if self._is_interrupted or limit_reached(steps=0):
+            return False
+        if workflow.now() >= self._deadline and not self._has_guaranteed_attempt:
+            await self._wait_for_adoption()
+        self._restart_if_adopted()
+
+        pause = self._next_pause(retry_after)
+        if pause is None:
+            return False
+        self._announce(pause)
+        self._step.releases_caller = self._is_in_background
+        await self._sleep(pause, wakes_on_adoption=retry_after is None)
+        self._step.releases_caller = False
+        return not self._is_interrupted
+
+    def _next_pause(self, retry_after: timedelta | None) -> timedelta | None:
+        """The time until the next round; None if that would be after the deadline."""
+        now = workflow.now()
+        # The jitter keeps the lines of a batch from returning to their provider all at once.
+        pause = backoff(self._pauses, self._timeout) * workflow.random().uniform(0.8, 1)
+        self._pauses += 1
+        time_left = self._deadline - now
+        if self._has_guaranteed_attempt:
+            time_left = max(time_left, SHORT_WAIT)
+        if time_left <= timedelta() or (retry_after is not None and retry_after > time_left):
+            return None
+        if retry_after is not None:
+            return retry_after
+
+        # A round falls on each moment at which the decision can change.
+        moments = (self._resend_from, self._may_land_until, self._callers_deadline)
+        return min(pause, time_left, *(moment - now for moment in moments if moment > now))
+
+    async def _sleep(self, duration: timedelta, *, wakes_on_adoption: bool) -> None:
+        step = self._step
+        request = step.call.request
+
+        def is_over() -> bool:
+            return self._is_interrupted or (wakes_on_adoption and step.call.request != request)
+
+        # Nothing is in flight now. So a cancel must not pass, or the outcome would count as unknown.
+        with suppress(asyncio.CancelledError):
+            await wait_until(is_over, within=duration, summary=f"step {step.no} is tried again")
+
+    def _announce(self, pause: timedelta) -> None:
+        """Show the wait in the saga's report, from where it reaches streams, chats and batches."""
+        step = self._step
+        if step.recovery is not None and step.recovery.deadline == self._deadline:
+            return
+        if workflow.now() + pause - (self._began or workflow.now()) < _ANNOUNCE_AFTER:
+            return
+        step.recovery = PendingStep.for_recovery(self._tool.name, step.call, self._deadline)
+        workflow_logger.warning("saga %s: %s", step.call.saga_id, step.recovery)
+
+    # The process that runs the tool's code.
+
+    async def _has_caller(self) -> bool:
+        """Whether a process can run the next attempt. If the call's own is gone, wait for one that adopts the call."""
+        await self._wait_for_adoption()
+        self._restart_if_adopted()
+        return not self._step.orphaned and not self._is_interrupted
+
+    async def _wait_for_adoption(self) -> None:
+        """Wait until the run that has taken over the saga, or will resume it, sends an orphaned call again."""
+        step = self._step
+        if not step.orphaned:
+            return
+        # A caller that polls sends its call again once that is no longer shown as pending.
+        step.recovery = None
+        within = self._ledger.options.heal_for if self._is_in_background else max(step.lease, self._timeout)
+        with suppress(asyncio.CancelledError):
+            await wait_until(
+                lambda: not step.orphaned or step.stopped or step.withdrawn,
+                within=within,
+                summary=f"step {step.no} waits for its run",
+            )
+
+    def _restart_if_adopted(self) -> None:
+        """Give a run that has adopted the call a deadline of its own: it may have started long after the fault."""
+        if self._step.call.request != self._request:
+            self._request = self._step.call.request
+            self._began = workflow.now()
+            self._pauses = 0
+
+    # The limits.
+
+    @property
+    def _has_attempts_left(self) -> bool:
+        return self._max_attempts is None or self._attempts < self._max_attempts
+
+    @property
+    def _has_guaranteed_attempt(self) -> bool:
+        """Whether a retry is due whatever the deadline, because it is safe and needs no long wait."""
+        is_safe = self._tool.repeatable or not self._step.stray_attempt
+        return is_safe and self._attempts < MIN_ATTEMPTS and self._pauses < MIN_ATTEMPTS
+
+    @property
+    def _callers_deadline(self) -> datetime:
+        """Until when the call's caller waits."""
+        return (self._began or workflow.now()) + self._timeout
+
+    @property
+    def _deadline(self) -> datetime:
+        """When the recovery ends."""
+        if not self._continues_in_background:
+            return self._callers_deadline
+        return (self._began or workflow.now()) + timeout_past_pivot(self._timeout) + self._tool.late_window
+
+    @property
+    def _continues_in_background(self) -> bool:
+        """Whether giving up would need a person, since the saga can't roll back, and the run can be finished later."""
+        step = self._step
+        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.stray_attempt)
+        is_enabled = bool(self._timeout) and step.can_finish_later and not step.stopped
+        return is_past_pivot and is_enabled and self._tool.effect is not Effect.READ
+
+    @property
+    def _is_in_background(self) -> bool:
+        return self._continues_in_background and workflow.now() >= self._callers_deadline
+
+    @property
+    def _is_interrupted(self) -> bool:
+        """Whether nothing needs the call to succeed any more."""
+        step = self._step
+        if step.withdrawn or step.caller_left:
+            return True
+        if step.irreversible and step.stray_attempt and self._tool.repeatable:
+            # Its outcome decides whether the saga may roll back, and a retry is the surest way to learn that.
+            return step.stopped and step.orphaned
+        is_cancelled = step.irreversible and self._ledger.is_cancelled_before_pivot
+        return step.stopped or is_cancelled
+
+    # The end.
+
+    async def _conclude(self, fault: _Fault) -> None:
+        """Record the outcome of a call that gets no further attempt."""
+        step = self._step
+        if not step.stray_attempt:
+            _record_no_effect(step, fault)
+            return
+
+        # A stopped step needs no probe here: its undo follows, or the rollback probes it if it is irreversible.
+        has_answer = self._probed is not None and not step.probe_unavailable
+        if self._tool.probe is not None and not has_answer and not step.stopped:
+            # After a permanent error, an object that has the intended value may well be somebody else's work.
+            self._probed = await call_probe(step, recovering=fault.kind is not FaultKind.PERMANENT)
+
+        if fault.cause is CauseKind.REFUSED:
+            step.fail(Outcome.UNKNOWN, CauseKind.UNAVAILABLE, f"{fault.message}; an earlier attempt may take effect")
+        else:
+            step.fail(Outcome.UNKNOWN, fault.cause, fault.message)
+        if self._probed is not None:
+            record_probe(step, self._probed, unanswered_since=self._may_land_until - self._tool.late_window)
+        # The caller can't continue without a result, so a call that has landed without one has to be undone.
+        if step.outcome is Outcome.DONE and step.result is None:
+            step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
+
+
+def _record_answer(step: Step, output: StepOutput) -> None:
+    """Record the outcome of a call that has answered, or that it is pending."""
+    # ``Step.fail`` would set this. But an attempt that has answered is no stray, even if its outcome is unknown.
+    had_stray_attempt = step.stray_attempt
+    failure = output.failure
+    if output.pending is not None:
+        step.wait_for(output.pending)
+    elif failure is not None:
+        step.fail(Outcome.UNKNOWN if had_stray_attempt else failure.outcome, failure.kind, failure.message)
+        step.partly_done = failure.partly_done
+    else:
+        step.outcome = Outcome.DONE
+    step.result = output.result
+    step.snapshot = output.snapshot or step.snapshot
+    step.stray_attempt = had_stray_attempt
+
+
+def _record_no_effect(step: Step, fault: _Fault) -> None:
+    """Record the failure of a call none of whose attempts has had an effect, or can still have one."""
+    if fault.answer is not None:
+        _record_answer(step, fault.answer)
+        return
+    step.fail(Outcome.REFUSED, fault.cause, fault.message)
+    # The tool's code has not reached the provider, so this try does not use up an approval.
+    step.not_called = fault.not_called
+
+
+def record_probe(step: Step, probed: ProbeOutput, *, unanswered_since: datetime) -> None:
+    """Record what the last probe says of a call whose outcome is unknown.
+
+    If the probe finds the effect, the step is done. But "not landed" does not make the step refused: a request can
+    take effect after its error, as behind a proxy's 504.
+
+    - A step that has an undo stays unknown, and is undone.
+    - An irreversible step stays unknown too, and ``probe_pivot`` watches it until its request can no longer arrive.
+    """
+    if probed.answer is ProbeAnswer.LANDED:
+        step.outcome = Outcome.DONE
+        step.failure = None
+    elif step.irreversible and probed.failure:
+        # The provider says that the call has failed for good.
+        step.outcome = Outcome.REFUSED
+    elif step.irreversible and step.call.reference is None:
+        # A probe that works, and yet can't tell, will know no more later. Such a step gets no watch: a person decides.
+        # Nor does a call with a reference, which its provider has accepted as pending, and may finish at any time.
+        can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.probe_unavailable
+        step.watched_since = unanswered_since if can_tell_later else None
