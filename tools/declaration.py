@@ -29,6 +29,7 @@ from pydantic import BaseModel
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
+    ClassifiedFault,
     FaultKind,
     PartlyDone,
     ToolDeclarationError,
@@ -166,10 +167,10 @@ class Declaration:
             # Some items of a batch have succeeded, and the undo needs the result to know which.
             raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
         # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
-        raise ToolUnavailable(
+        raise ClassifiedFault(
             f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
             "add a function that recognizes it to refusals",
-            kind=FaultKind.UNRECOGNIZED,
+            FaultKind.UNRECOGNIZED,
         )
 
     def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:

@@ -43,6 +43,7 @@ from temporalio.exceptions import TemporalError
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
+    ClassifiedFault,
     CountermandError,
     PartlyDone,
     PresumedRefusal,
@@ -217,7 +218,7 @@ class ErrorRules:
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
         message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised), self.saga_id)
         kind = classify(raised, self.already_handled, duration=self.duration)
-        return ToolUnavailable(message, retry_after=retry_after_of(raised, self.already_handled), kind=kind)
+        return ClassifiedFault(message, kind, retry_after=retry_after_of(raised, self.already_handled))
 
     def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
         """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""

@@ -20,12 +20,12 @@ from countermand.agents.calls.caller import Job
 from countermand.agents.calls.langgraph_internals import Answers, is_pause
 from countermand.agents.calls.transaction import Transaction
 from countermand.saga.model.errors import (
+    ClassifiedFault,
     FaultKind,
     NotCalled,
     ToolDeclarationError,
     ToolError,
     ToolRefused,
-    ToolUnavailable,
 )
 from countermand.saga.model.pending import Failed
 from countermand.saga.model.toolset import bound
@@ -126,9 +126,7 @@ class ToolCode:
             # ``Pending``, a refusal, or a result that does not fit its annotation.
             attempt.returned = []
             return (
-                error
-                if isinstance(error, ToolError)
-                else ToolUnavailable(as_one_line(error), kind=FaultKind.UNRECOGNIZED)
+                error if isinstance(error, ToolError) else ClassifiedFault(as_one_line(error), FaultKind.UNRECOGNIZED)
             )
 
         attempt.raised = error

@@ -392,7 +392,7 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
 
         result = None
-        # An object's value does not show who has set it, so it stands for a call's result only after a lost answer.
+        # An object's value does not show who has set it, so it replaces a call's result only after a lost answer.
         if probed.result is not None and (step.recovering or not tool.reads_first):
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
             with suppress(Unrecordable):

@@ -187,9 +187,9 @@ async def call_probe(step: Step, *, recovering: bool = False) -> ProbeOutput:
     step.probe_unavailable = False
     # A wait needs no retry, since its next probe follows anyway.
     attempts = 1 if step.wait or step.recovery else PROBE_ATTEMPTS
-    given = StepInput(
-        call=step.call, args=step.args, snapshot=step.snapshot, left_out=step.left_out, recovering=recovering
-    )
+    # A probe counts its own attempts.
+    call = step.call.model_copy(update={"attempt": 1})
+    given = StepInput(call=call, args=step.args, snapshot=step.snapshot, left_out=step.left_out, recovering=recovering)
     probe = partial(
         workflow.execute_activity,
         probe_name(step.tool),

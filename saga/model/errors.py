@@ -174,14 +174,20 @@ class ToolUnavailable(ToolError):
     Args:
         message: The provider's error.
         retry_after: How long to wait before the next attempt, if the provider says so (Retry-After, RFC 9110).
-        kind: For internal use: how Countermand has classified another exception.
     """
 
-    def __init__(
-        self, message: str, *, retry_after: timedelta | None = None, kind: FaultKind = FaultKind.UNANSWERED
-    ) -> None:
+    kind = FaultKind.UNANSWERED
+
+    def __init__(self, message: str, *, retry_after: timedelta | None = None) -> None:
         super().__init__(message)
         self.retry_after = retry_after
+
+
+class ClassifiedFault(ToolUnavailable):
+    """Replaces what a tool has raised or returned, with the kind of fault that Countermand has found in it."""
+
+    def __init__(self, message: str, kind: FaultKind, *, retry_after: timedelta | None = None) -> None:
+        super().__init__(message, retry_after=retry_after)
         self.kind = kind
 
 

@@ -328,11 +328,29 @@ async def hold_late_result(late: LateResult) -> None:
     if saga.state in UNFINISHED or is_still_closing:
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
 
-    for step in await all_steps(client, saga_id, late.call.execution):
+    steps = await all_steps(client, saga_id, late.call.execution)
+    for step in steps:
+        if step.no != late.call.step_no or step.tool != late.tool:
+            continue
         tool = served_tools().named(late.tool)
-        is_late_step = step.no == late.call.step_no and step.tool == late.tool
-        if is_late_step and _is_unwanted(step, tool, saga.state):
+        # Say a worker stalls before it sends its request. Another finds no effect, and resends the call without a key.
+        is_duplicate = not tool.repeatable and late.call.attempt < step.call.attempt
+        if is_duplicate and step.compensation is Compensation.NONE and step.outcome is Outcome.DONE:
+            why = f"step {step.no} ({late.tool}) had its effect twice, as a stalled attempt landed after its resend"
+            await reopen_step(client, saga, _duplicate_of(step, late, last_step_no=steps[-1].no), why)
+        elif is_duplicate or _is_unwanted(step, tool, saga.state):
             await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
+
+
+def _duplicate_of(step: RecordedStep, late: LateResult, *, last_step_no: int) -> RecordedStep:
+    """A further step for the second effect of a call whose first effect stays.
+
+    It is left to a person. Its undo may find both effects, and its probe would find the one that has to remain.
+    """
+    call = late.call.model_copy(update={"step_no": last_step_no + late.call.attempt})
+    return RecordedStep(
+        tool=step.tool, call=call, args=step.args, outcome=Outcome.DONE, result=late.result, stray_attempt=False
+    )
 
 
 async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
@@ -359,8 +377,8 @@ def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) ->
         was_given_up = step.outcome is Outcome.UNKNOWN and ended_without_commit
         return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
     if step.compensation is Compensation.DONE:
-        # A tool that is not retried had one attempt, so this is the effect that was undone. Of several attempts, one
-        # may have landed after the undo.
+        # Without a key, this is the call's last attempt, and so the effect that was undone. Of several attempts with a
+        # key, one may have landed after the undo.
         return tool.repeatable
     # The undo has found nothing, has failed or is under way. A step that the saga keeps has no undo.
     return step.compensation is not Compensation.NONE

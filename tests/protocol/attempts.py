@@ -129,7 +129,7 @@ def _executor(state: StepState, provider: Provider, mistake: Mistake | None) -> 
 
 
 def _call(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
-    """``call_forward`` and ``find_outcome``."""
+    """The attempts of a call that is given up or undone. ``recovery`` has those of one that is resolved."""
     if state.attempts:
         refused = mistake is Mistake.EMPTY_PROBE_IS_REFUSAL and provider.probe and not state.visible
         yield state._replace(phase="compensated" if refused else "undo")

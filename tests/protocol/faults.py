@@ -53,7 +53,7 @@ def lost_answers(state: State, role: Role, run: Run, rules: Rules) -> Successors
 
 
 def _last_attempt(state: State, role: Role, run: Run, no: int, rules: Rules, *, late: bool) -> Successors:
-    """The outcome of a call whose attempts are spent: ``find_outcome`` and ``ask_probe``."""
+    """The outcome of a call whose attempts are spent: ``ForwardRecovery._conclude``."""
     name = f"the last attempt at {no + 1} {'times out' if late else 'loses its answer'}"
     tools = state.tools
     unknown = executor.answered(run, tools, no, "unknown" if Rule.UNKNOWN in rules else "refused")

@@ -115,6 +115,7 @@ class _Reader:
         self._blind: set[int] = set()
         self._with_known_part: set[int] = set()
         self._continued: set[int] = set()
+        self._with_stray_attempt: set[int] = set()
         self._check_failed = False
         self._only_undoes = any(step.call for step in begun.steps)
 
@@ -156,6 +157,11 @@ class _Reader:
 
     async def read(self, event: HistoryEvent) -> None:
         """Read the next event. Raises ``NotAPath``."""
+        task = event.activity_task_scheduled_event_attributes
+        if (step := STEP_ID.match(task.activity_id)) and not step["undo"]:
+            given = await decode(self._converter, task.input, StepInput)
+            note = self._with_stray_attempt.add if given.repeated or given.if_lost else self._with_stray_attempt.discard
+            note(given.call.step_no - 1)
         if event.event_id in self._continued:
             self._continue_call(event)
         else:
@@ -211,8 +217,6 @@ class _Reader:
                 self._activities[event.event_id] = request = ("undo" if step["undo"] else "call", no)
                 if request not in self._not_taken:
                     (self._trace.undoes if step["undo"] else self._trace.called)(no)
-                elif not step["undo"]:
-                    self._trace.called_again(no)
                 self._not_taken.discard(request)
         elif task.activity_type.name == _EARLIER:
             self._trace.read_earlier(self._earlier)
@@ -228,9 +232,11 @@ class _Reader:
         timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
         match what:
             case "call" if success:
-                self._answered(no, await decode(self._converter, done.result, StepOutput))
+                self._answered(no, _outcome_of(await decode(self._converter, done.result, StepOutput)))
             case "call":
-                self._trace.answered(no, "refused" if failure.application_failure_info.type == REFUSED else "unknown")
+                is_refused = failure.application_failure_info.type == REFUSED
+                was_not_taken = timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
+                self._answered(no, "refused" if is_refused or was_not_taken else "unknown")
             case "undo" | "check" if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
                 # The calling process is gone, and another one gets the undo.
                 self._not_taken.add((what, no))
@@ -245,14 +251,9 @@ class _Reader:
             case _:
                 pass
 
-    def _answered(self, no: int, output: StepOutput) -> None:
-        if output.failure is None:
-            self._trace.answered(no, "unknown" if output.pending else "done")
-        elif output.failure.busy:
-            self._not_taken.add(("call", no))
-            self._trace.turned_away(no, _CALLS[output.failure.outcome])
-        else:
-            self._trace.answered(no, _CALLS[output.failure.outcome])
+    def _answered(self, no: int, outcome: Call) -> None:
+        """The last attempt at a call has ended. Its refusal says nothing of an earlier one that got no answer."""
+        self._trace.answered(no, "unknown" if outcome == "refused" and no in self._with_stray_attempt else outcome)
 
     async def _close_undo(self, no: int, event: HistoryEvent, *, success: bool) -> None:
         result = event.activity_task_completed_event_attributes.result
@@ -300,19 +301,25 @@ async def _answered_with_failure(events: Iterable[HistoryEvent], converter: Data
     return {no for no, failure in failures.items() if failure and failure.kind is CauseKind.REFUSED}
 
 
+def _outcome_of(output: StepOutput) -> Call:
+    if output.failure is not None:
+        return _CALLS[output.failure.outcome]
+    return "unknown" if output.pending else "done"
+
+
 def _between_attempts(events: Sequence[HistoryEvent]) -> set[int]:
-    """The ids of the events by which a call gets one more attempt after late heartbeats. The model has one call."""
-    activity_ids: dict[int, str] = {}
-    late: dict[str, int] = {}
+    """The ids of the events by which one attempt at a call ends and the next begins. The model has one call."""
+    calls: dict[int, str] = {}
+    last_ends: dict[str, int] = {}
     found: set[int] = set()
     for event in events:
-        timed_out = event.activity_task_timed_out_event_attributes
-        if timed_out.failure.timeout_failure_info.timeout_type == TimeoutType.TIMEOUT_TYPE_HEARTBEAT:
-            late[activity_ids[timed_out.scheduled_event_id]] = event.event_id
-        elif activity_id := event.activity_task_scheduled_event_attributes.activity_id:
-            activity_ids[event.event_id] = activity_id
-            if activity_id in late and (step := STEP_ID.match(activity_id)) and not step["undo"]:
-                found |= {late.pop(activity_id), event.event_id}
+        activity_id = event.activity_task_scheduled_event_attributes.activity_id
+        if scheduled_event_id(event) in calls:
+            last_ends[calls[scheduled_event_id(event)]] = event.event_id
+        elif (step := STEP_ID.match(activity_id)) and not step["undo"]:
+            calls[event.event_id] = activity_id
+            if activity_id in last_ends:
+                found |= {last_ends.pop(activity_id), event.event_id}
     return found
 
 

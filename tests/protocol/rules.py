@@ -14,8 +14,14 @@ class Rule(Enum):
     STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:Executor.register"
     TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.checking:check"
     UNKNOWN = "A call counts as refused only if the provider says so", "saga.execution.activity_calls:call_probe"
-    NOT_LANDED = "'Not landed' is final only if no attempt can still run", "saga.execution.step_runner:ask_probe"
-    REFUSED_AGAIN = "A refusal is final only if no earlier attempt can still run", "saga.execution.activities:_retry"
+    NOT_LANDED = (
+        "'Not landed' is final only if no attempt can still run",
+        "saga.execution.forward_recovery:record_probe",
+    )
+    REFUSED_AGAIN = (
+        "A refusal is final only if no earlier attempt can still run",
+        "saga.execution.forward_recovery:ForwardRecovery._conclude",
+    )
     SECOND_CHECK = "Without tombstones, an undo is repeated once no attempt can run", "saga.execution.undo:check_again"
     VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.evidence:verified_undo"
     TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:Attempts.limited"

@@ -56,16 +56,6 @@ class Trace:
 
         self._follow(f"the call of step {no + 1} ends", self._runs, after)
 
-    def turned_away(self, no: int, outcome: Call) -> None:
-        """A call's provider was busy. The workflow may make the call again."""
-        waiting = self._runs
-        self.answered(no, outcome)
-        self._runs |= waiting
-
-    def called_again(self, no: int) -> None:
-        """The workflow repeated a call that was turned away."""
-        self._follow(f"step {no + 1} is repeated", self._runs, lambda run: [run] if run.steps[no].call in SENT else [])
-
     def probed(self, no: int, *, landed: bool) -> None:
         """A probe found out whether a call landed. The workflow may still treat the outcome as unknown."""
 

@@ -9,6 +9,7 @@ _SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simul
 _LATE = "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_after_its_error_remains"
 _RETURNED = "tests/integration/simulation/test_simulation.py::test_no_effect_remains_after_an_undo_that_only_returned"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
+_RECOVERY = "saga/execution/forward_recovery.py"
 _UNCHECKED = "    return UndoOutput(effective=(await undo()).effective)\n"
 
 IMPATIENT = Change("countermand/testing/servers.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
@@ -107,8 +108,8 @@ EXECUTOR = {
             Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
             Change(
                 "saga/execution/step_runner.py",
-                "self._call_until_answered(step))\n",
-                "self._call_until_answered(step))\n            self._ledger.steps.append(step)\n",
+                "        await ForwardRecovery(self._ledger, step).run()\n",
+                "        await ForwardRecovery(self._ledger, step).run()\n        self._ledger.steps.append(step)\n",
             ),
         ),
     ),
@@ -125,8 +126,8 @@ EXECUTOR = {
         (
             Change(
                 "saga/execution/activity_calls.py",
-                "    return output\n",
-                "    return ProbeOutput(answer=ProbeAnswer.NOT_LANDED)\n",
+                "        step.wait_for(output.pending)\n    return output\n",
+                "        step.wait_for(output.pending)\n    return ProbeOutput(answer=ProbeAnswer.NOT_LANDED)\n",
             ),
         ),
     ),
@@ -166,9 +167,9 @@ ALL = {
         "tests/integration/simulation/test_simulation.py::test_a_refused_retry_does_not_hide_an_earlier_attempt",
         (
             Change(
-                "saga/execution/activities.py",
-                "if tool.effect is Effect.READ:\n            raise\n",
-                "if True:\n            raise\n",
+                _RECOVERY,
+                "if not step.stray_attempt:\n            _record",
+                "if fault.had_no_effect:\n            _record",
             ),
         ),
         "compensated, but still in effect",
@@ -183,17 +184,17 @@ ALL = {
     ),
     "simulation that takes an empty probe for a refusal": Mutation(
         _LATE,
-        (
-            Change(
-                "saga/execution/step_runner.py",
-                "ProbeAnswer.NOT_LANDED and step.irreversible:",
-                "ProbeAnswer.NOT_LANDED:",
-            ),
-        ),
+        (Change(_RECOVERY, "if is_window_over and probed.answer", "if probed.answer"),),
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
+        (Change(_RECOVERY, "step.stray_attempt = had_stray_attempt", "step.stray_attempt = False"),),
+    ),
+    "simulation that resends a request which may still land": _simulated(
+        Change(_RECOVERY, "if asked_at >= self._resend_from else", "if True else")
+    ),
+    "simulation that never resends without a key": Mutation(
+        _SIMULATION, (Change(_RECOVERY, "if self._tool.may_resend_after_probe:", "if False:"),), "a needless rollback"
     ),
     "simulation that undoes past a failing undo": _simulated(
         Change(

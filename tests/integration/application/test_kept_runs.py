@@ -16,6 +16,7 @@ from langgraph.types import RetryPolicy
 
 from countermand import (
     Countermand,
+    Execution,
     Guarantees,
     SagaRolledBack,
     ToolRefused,
@@ -127,6 +128,7 @@ def test_a_provider_that_does_not_answer_undoes_only_its_own_call(sagas: Counter
     @compensable(
         undo=lambda call_key: rooms.discard(call_key),  # noqa: PLW0108 - matched by name
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        execution=Execution(max_attempts=3),
     )
     def stay(what: str, idempotency_key: str) -> str:
         rooms.add(idempotency_key)

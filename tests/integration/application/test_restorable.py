@@ -21,6 +21,7 @@ from langgraph.types import Command
 from countermand import (
     Countermand,
     CountermandError,
+    Execution,
     Guarantees,
     SagaReport,
     SagaRolledBack,
@@ -225,6 +226,7 @@ def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
         fields=["title"],
         locks=uuid.uuid4().hex,
         guarantees=Guarantees(late_calls_within=timedelta(seconds=0.6)),
+        execution=Execution(max_attempts=1),
     )
     def retitle(title: str) -> None:
         if title == "late":

@@ -74,7 +74,7 @@ async def refused(recorder: Recorder, saga_id: str) -> None:
 
 
 async def unavailable(recorder: Recorder, saga_id: str) -> None:
-    await recorder.world.fault("dns.register", "http_503")
+    await recorder.world.fault("dns.register", "http_503", retry_after_s=3600)
     await committed(recorder, saga_id)
 
 

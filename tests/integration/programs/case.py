@@ -97,7 +97,7 @@ class Option(StrEnum):
     """A node is followed by a conditional edge, which is a site for faults."""
 
 
-Tool = Literal["book", "hold", "pay", "mail", "notify"]
+Tool = Literal["book", "rent", "hold", "pay", "mail", "notify"]
 """``world`` says how they differ."""
 
 

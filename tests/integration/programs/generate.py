@@ -80,6 +80,8 @@ def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_ref
     for chance, extend in ((0.4, _with_handoffs), (0.4, _with_injected), (0.2, _with_router), (0.25, _with_reviewer)):
         if draw.random() < chance:
             case = extend(case, draw)
+    if draw.random() < 0.12:
+        case = _with_outage(case, draw)
     return case
 
 
@@ -135,6 +137,19 @@ def _with_reviewer(case: Case, _draw: Random) -> Case:
     # The same answer again would continue a run that has failed, and the judge follows only the user's own requests.
     may_fail = case.faults or case.user.at_pause != "nothing" or case.program.has(Option.TIMEOUT)
     return replace(case, user=replace(case.user, second_reviewer="the opposite" if may_fail else "the same"))
+
+
+def _with_outage(case: Case, draw: Random) -> Case:
+    """Let several requests in a row fail. Calls with a key or a probe must outlast that."""
+
+    def with_probes(part: Part) -> Part:
+        has_probe = part.kind is Kind.CALL and part.tool == "hold" and Option.INJECTED not in part.options
+        return replace(part, body=tuple(map(with_probes, part.body)), tool="rent" if has_probe else part.tool)
+
+    first = draw.randint(1, case.program.size)
+    troubles = draw.choices((Trouble.LOST_REQUEST, Trouble.LOST_ANSWER), (3, 1), k=draw.choice((1, 1, 2, 3)))
+    outage = (Fault(trouble, PROVIDER, visit) for visit, trouble in enumerate(troubles, start=first))
+    return replace(case, program=with_probes(case.program), faults=(*case.faults, *outage))
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

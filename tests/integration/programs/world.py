@@ -8,6 +8,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Annotated, Any, ClassVar
 
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
@@ -21,6 +22,9 @@ NODE_TIMEOUT = 0.6
 
 DELAYS = {Trouble.DELAY: 0.05, Trouble.CANCEL: 0.05, Trouble.STALL: 1.2 * NODE_TIMEOUT}
 """How many seconds a fault holds its code up. After a cancel, that is the time for it to arrive."""
+
+_WINDOW = timedelta(milliseconds=50)
+"""No request of this provider lands late."""
 
 _SERIAL = re.compile("#[0-9a-f]{12}")
 
@@ -74,6 +78,7 @@ class World:
         self._faults = {(fault.site, fault.visit): fault for fault in faults}
         self._visits = Counter[str]()
         self._ledger: dict[str, str] = {}
+        self._labels: dict[str, str] = {}
         self._cancelled: set[str] = set()
         self._lock = threading.RLock()
         self.by_account[self.account] = self
@@ -107,12 +112,15 @@ class World:
             with self._lock:
                 self.busy -= 1
 
-    def provide(self, tool: Tool, item: str, key: str = "") -> tuple[str, float]:
-        """Have an effect, once for each ``key``. Returns its receipt, and how many seconds the answer takes."""
+    def provide(self, tool: Tool, item: str, key: str = "", label: str = "") -> tuple[str, float]:
+        """Have an effect, once for each ``key``. Returns its receipt, and how many seconds the answer takes.
+
+        A ``label`` lets ``find`` look the effect up, and does not prevent a second one.
+        """
         fault = self.fault_at(PROVIDER)
         trouble = fault and fault.trouble
         is_lost = trouble in {Trouble.LOST_ANSWER, Trouble.LOST_REQUEST}
-        if trouble is Trouble.REFUSAL or (is_lost and not key):
+        if trouble is Trouble.REFUSAL or (is_lost and not key and not label):
             self.unrecoverable = True
         key = key or uuid.uuid4().hex
         with self._lock:
@@ -121,11 +129,17 @@ class World:
                 raise ToolRefused("sold out")
             if trouble is not Trouble.LOST_REQUEST and key not in self._ledger:
                 self._ledger[key] = new_receipt(f"{tool}({item})")
+                self._labels[label] = key
                 self.trace.append(f"    provider: {self._ledger[key]}")
             if is_lost:
                 raise Transient("the provider does not answer")
             self.answered.add(self._ledger[key])
             return self._ledger[key], DELAYS.get(trouble, 0) if trouble else 0
+
+    def find(self, label: str) -> str | None:
+        """The receipt of the effect with a label, if that exists."""
+        with self._lock:
+            return self._ledger.get(self._labels.get(label, ""))
 
     def undo(self, key_or_receipt: str) -> Undone:
         """Remove an effect. Its key is refused from now on."""
@@ -137,10 +151,12 @@ class World:
         return Undone(effective=receipt is not None)
 
 
-def _call(tool: Tool, account: str, item: str, step: StepContext | None = None, key: str = "") -> str:
+def _call(
+    tool: Tool, account: str, item: str, step: StepContext | None = None, key: str = "", *, label: str = ""
+) -> str:
     world = _world_of(account, step)
     with world.calling():
-        receipt, delay = world.provide(tool, item, key)
+        receipt, delay = world.provide(tool, item, key, label)
         time.sleep(delay)
     return receipt
 
@@ -164,6 +180,10 @@ def _cancel(account: str, call_key: str) -> Undone:
     return World.by_account[account].undo(call_key)
 
 
+def _find(account: str, call_key: str) -> str | None:
+    return World.by_account[account].find(call_key)
+
+
 def _release(account: str, result: str) -> None:
     World.by_account[account].undo(result)
 
@@ -175,6 +195,11 @@ def _declared() -> dict[Tool, BaseTool]:
     def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
+
+    @compensable(undo=_release, probe=_find, guarantees=Guarantees(late_calls_within=_WINDOW))
+    def rent(account: str, item: str, step: StepContext) -> str:
+        """The only tool with a probe."""
+        return _call("rent", account, item, step, label=step.key)
 
     def _hold(account: str, item: str, step: StepContext, suffix: Annotated[str, InjectedToolArg] = "") -> str:
         """A tool that is async in an async program, where a cancellation could cut it off."""
@@ -200,7 +225,7 @@ def _declared() -> dict[Tool, BaseTool]:
         """A tool whose calls wait for the commit."""
         return _call("notify", account, item, step)
 
-    return {"book": book, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
+    return {"book": book, "rent": rent, "hold": hold, "pay": pay, "mail": mail, "notify": notify}
 
 
 def _undeclared(name: Tool) -> BaseTool:

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Literal, TypeVar
 
 from countermand import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ClassifiedFault, FaultKind
 from order_desk.world.control import State
 from order_desk.world.ledger import ActiveEffect, Direction, LedgerEntry
 from tests.integration.simulation.faults import Faults, ToolFault
@@ -154,14 +155,14 @@ class Providers:
         await asyncio.sleep(self._faults.delay())
         if fault == "refused" and refusable and key not in self._made:
             raise ToolRefused("out of stock")
-        if fault in {"answer lost", "breaks"}:
+        if fault in {"answer lost", "breaks", "forwarded"}:
             work()
         if fault == "late":
             self._send(work, self._faults.within(latest), None)
         if fault == "breaks":
             raise RuntimeError("a bug in the tool")
-        if fault == "busy":
-            raise ToolUnavailable("service unavailable")
+        if fault in {"busy", "forwarded"}:
+            raise ClassifiedFault("service unavailable", FaultKind.REJECTED)
         raise ToolUnavailable("the connection was lost", retry_after=timedelta(seconds=self._faults.within(4)))
 
     def _send(self, work: Callable[[], T], delay: float, answer: asyncio.Future[T] | None) -> None:

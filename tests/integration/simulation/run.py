@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from datetime import timedelta
 from random import Random
 
 from temporalio.api.common.v1 import Payload
@@ -21,11 +22,12 @@ from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import Compensation, ResidualStatus, SagaState
+from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
-from tests.integration.simulation.faults import Faults
+from tests.integration.simulation.faults import TRANSIENT, Faults
 from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
-from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS
+from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS, is_recoverable
 from tests.integration.simulation.worker import UnreliableCluster
 from tests.integration.simulation.workflow import replayed
 from tests.protocol.history import check_history
@@ -62,18 +64,45 @@ def left_to_a_person(report: SagaReport) -> list[str]:
 
 
 def simulate(seed: int) -> SagaReport:
-    """Run a random saga. Some seeds have no faults, some have many."""
+    """Run a random saga. Every third one has only transient faults, and must commit."""
     draw = Random(seed)  # noqa: S311 - not a secret
-    plan = random_plan(draw)
+    try:
+        return _with_transient_faults(draw) if seed % 3 == 2 else _with_any_faults(draw)
+    except Exception as error:
+        error.add_note(f"repeat it: pytest -x tests/integration/simulation/test_simulation.py --hypothesis-seed={seed}")
+        raise
+
+
+def _with_any_faults(draw: Random) -> SagaReport:
+    """Some seeds have no faults, some have many."""
+    seconds = draw.choice((0, 0, 30, 30, 600))
+    plan = recovering_for(timedelta(seconds=seconds), random_plan(draw))
     requests, workers = (draw.choice((0.0, 0.1, 0.4)) for _ in range(2))
     cancelled_after = draw.uniform(0, draw.choice((0.1, 1, 10, 60))) if draw.random() < 0.3 else None
     outage = (draw.uniform(0, 1), draw.choice((10, 60, 600))) if draw.random() < 0.15 else (0, 0)
     faults = Faults(draw, requests=requests, workers=workers, outage=outage, answers=draw.choice((0.0, 0.2, 0.5)))
-    try:
-        return run(plan, faults, cancelled_after=cancelled_after)
-    except Exception as error:
-        error.add_note(f"repeat it: pytest -x tests/integration/simulation/test_simulation.py --hypothesis-seed={seed}")
-        raise
+    return run(plan, faults, cancelled_after=cancelled_after)
+
+
+def _with_transient_faults(draw: Random) -> SagaReport:
+    """I22. After the last fault, a batch's deadline leaves time for a paused attempt and for the default window."""
+    plan = recovering_for(BACKGROUND_RECOVERY_TIMEOUT, random_plan(draw, is_recoverable))
+    faults = Faults(
+        draw,
+        requests=draw.choice((0.1, 0.4, 0.8)),
+        workers=draw.choice((0.0, 0.1, 0.4)),
+        outage=(draw.uniform(0, 1), draw.choice((10, 60))) if draw.random() < 0.3 else (0, 0),
+        kinds=TRANSIENT,
+        until=draw.choice((5, 30, 120)),
+    )
+    report = run(plan, faults, cancelled_after=None)
+    assert report.state is SagaState.COMMITTED, f"a needless rollback: {report.cause}"
+    return report
+
+
+def recovering_for(timeout: timedelta, plan: Plan) -> Plan:
+    """The plan with this recovery deadline."""
+    return plan.model_copy(update={"options": SagaOptions(recovery_timeout=timeout)})
 
 
 def run(plan: Plan, faults: Faults, *, cancelled_after: float | None) -> SagaReport:

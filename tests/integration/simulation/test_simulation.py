@@ -4,13 +4,14 @@ A saga takes milliseconds, so this tries more faults at more moments than tests 
 each of them exactly. Recovery and the janitor are not simulated, since they use Temporal's client.
 """
 
+from datetime import timedelta
 from random import Random
 
 import pytest
 
 from countermand import Plan, PlannedStep, SagaState
 from tests.integration.simulation.faults import Faults, RequestFault
-from tests.integration.simulation.run import run, simulate
+from tests.integration.simulation.run import recovering_for, run, simulate
 from tests.integration.simulation.tools import BEHIND_GATEWAYS, NOTIFY, PAGE, REVERSIBLE
 
 PARTS = 8
@@ -54,11 +55,10 @@ def test_no_request_that_lands_within_five_minutes_remains(tool: str) -> None:
     ("fault", "state"), [("late", SagaState.NEEDS_ATTENTION), ("never arrives", SagaState.COMPENSATED)]
 )
 def test_nothing_is_undone_while_an_irreversible_call_can_land(fault: RequestFault, state: SagaState) -> None:
-    plan = Plan(steps=(PlannedStep(tool="sim_reserve"), PlannedStep(tool=PAGE.name)))
+    plan = recovering_for(timedelta(), Plan(steps=(PlannedStep(tool="sim_reserve"), PlannedStep(tool=PAGE.name))))
     faults = [Faults(Random(seed), first=("none", fault)) for seed in range(12)]  # noqa: S311 - not a secret
     reports = [run(plan, each, cancelled_after=None) for each in faults]
 
-    # A call that lands during the short look commits its saga.
     assert {report.state for report in reports} - {SagaState.COMMITTED} == {state}
     assert all(bool(report.steps[0].undo_no) == (state is SagaState.COMPENSATED) for report in reports)
 

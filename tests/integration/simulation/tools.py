@@ -5,6 +5,9 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
+from pydantic import BaseModel, JsonValue
+from typing_extensions import override
+
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.options import Execution, Guarantees
@@ -163,6 +166,12 @@ def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # n
     return replace(tool, forward=forward, probe=probe, undo=undo if tool.undo else None)
 
 
+class _ResultsOfUpdates(Results):
+    @override
+    def record_found(self, found: JsonValue) -> BaseModel:
+        return Made(id="found")
+
+
 def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     """Its call changes an object of its own. Its reads lag like any probe, and its undo's writes may get lost."""
 
@@ -187,7 +196,7 @@ def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     async def sets() -> dict[str, bool]:
         return {"changed": True}
 
-    return with_restore(tool, Access(read=read, write=write, sets=sets), Results(Made))
+    return with_restore(tool, Access(read=read, write=write, sets=sets), _ResultsOfUpdates(Made))
 
 
 PENDING = (
@@ -222,7 +231,14 @@ REVERSIBLE = (
 )
 NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
 PAGE = _tool("sim_page", Effect.IRREVERSIBLE, keyed=False, fenced=False, gateway=True)
-TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY, PAGE)
+TEXT = _tool("sim_text", Effect.IRREVERSIBLE, keyed=False, fenced=False)
+TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY, PAGE, TEXT)
+
+
+def is_recoverable(tool: ToolSpec) -> bool:
+    """Whether a call of a tool can be resolved after any transient fault. A pending call may fail by itself."""
+    is_pending = tool in PENDING or tool.name == "sim_post"
+    return not is_pending and (tool.repeatable or tool.may_resend_after_probe)
 
 
 def kind_of(name: str) -> str:

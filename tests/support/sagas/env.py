@@ -4,9 +4,10 @@ import gc
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache
+from typing import Self
 
 from temporalio.client import Client, WorkflowHandle, WorkflowHistory
 from temporalio.worker import Replayer
@@ -43,18 +44,24 @@ class SagaEnv:
         client: Connected, with ``CountermandPlugin``.
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
+        recovery_timeout: How long a call may take to recover from a fault; None for the default.
         started: The ids of the workflows that ``replay`` checks.
     """
 
     client: Client
     task_queue: str
     visibility: bool = True
+    recovery_timeout: timedelta | None = None
     started: list[str] = field(default_factory=list)
 
     @property
     def options(self) -> SagaOptions:
         """Options for sagas in this environment."""
-        return SagaOptions(visibility=self.visibility)
+        return SagaOptions(visibility=self.visibility, recovery_timeout=self.recovery_timeout)
+
+    def patient(self) -> Self:
+        """This environment, with calls that wait for a ``Retry-After`` of an hour. That holds a saga between steps."""
+        return replace(self, recovery_timeout=timedelta(hours=2))
 
     def new_id(self, kind: str = "saga") -> str:
         """Return a new workflow id that begins with ``kind``. ``replay`` checks that workflow's history."""

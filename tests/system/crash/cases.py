@@ -25,7 +25,7 @@ class Phase(StrEnum):
 class Moment(StrEnum):
     """Where in a call it is held: before its effect, after it but before the acknowledgement, or between two attempts.
 
-    ``BETWEEN`` is between workflow tasks: no call runs, and Temporal waits to schedule the next attempt.
+    ``BETWEEN`` is between workflow tasks: no call runs, and the next attempt is not due yet.
     """
 
     BEFORE = "before"

@@ -9,13 +9,14 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand import Plan
+from countermand import Plan, SagaReport
 from countermand.agents import ServedGraph
 from countermand.agents.serving.state import describe_graph
 from countermand.agents.turn.messages import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
+from countermand.saga.transaction import STATUS
 from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
 from order_desk.toolset import DEMO
@@ -118,6 +119,10 @@ async def check_held(testbed: CrashTestbed, held: Held) -> None:
     async def is_held() -> bool:
         now = await described(testbed, held.workflow_id)
         pending = {} if now is None else {one.activity_id: one.state for one in now.raw_description.pending_activities}
+        if (held.case.phase, held.case.moment) == (Phase.FORWARD, Moment.BETWEEN):
+            # The saga itself waits between two attempts at a call.
+            report = await testbed.client.get_workflow_handle(held.saga_id).query(STATUS, result_type=SagaReport)
+            return not pending and any(step.step_no == held.case.step for step in report.pending)
         return pending.get(held.case.activity) == _STATES[held.case.moment]
 
     if held.fault is None or not await testbed.world.fired(held.fault):

@@ -53,11 +53,9 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
             found.append(f"I10: it needs attention although all faults are removed: {left}, in effect: {active}")
         elif left != remains:
             found.append(f"I2: it reports {left}, but these remain: {remains}")
-    if (held.case.disruption, held.case.phase) == (
-        Disruption.KILL_WORKER,
-        Phase.FORWARD,
-    ) and end is not SagaState.COMMITTED:
-        found.append(f"I16: {end}, only because its worker was killed")
+    is_transient = held.case.phase is Phase.FORWARD and held.case.disruption not in SINGLE_ORDER
+    if is_transient and end is not SagaState.COMMITTED:
+        found.append(f"I16, I22: {end}, although its faults were transient: {detail.cause}")
     found += _repeated(mine)
     # While an undo waits for its provider to return, those that are declared independent go ahead.
     waited = await described(testbed, f"{RESIDUALS}{held.saga_id}") is not None

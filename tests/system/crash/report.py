@@ -53,7 +53,7 @@ it takes effect after its caller gave up, and the tombstone must reject it.
 {_table("step", [str(one.step) for one in verdicts], verdicts)}
 
 Seconds are measured from the fault to the end of the saga, including the repair of the fault itself. A caller gives up
-on a hanging call after 5 s, a lost worker is noticed after 3 s, and an email counts as unsent only after 10 s.
+on a hanging call after 5 s, and a lost worker is noticed after 3 s. An order with only transient faults must commit.
 """
 
 

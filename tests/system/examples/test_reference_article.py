@@ -94,7 +94,7 @@ async def test_when_dns_is_declined_the_server_is_terminated_then_the_payment_re
 
 
 async def test_when_dns_never_responds_everything_is_undone(place_order: PlaceOrder, world: WorldUnderTest) -> None:
-    await world.fault("dns.register", "http_503")
+    await world.fault("dns.register", "http_503", retry_after_s=3600)
 
     result = await (await place_order()).result()
 

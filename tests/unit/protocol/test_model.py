@@ -5,7 +5,7 @@ from operator import attrgetter
 
 import pytest
 
-from tests.protocol import waits
+from tests.protocol import recovery, waits
 from tests.protocol.attempts import PROVIDERS, Mistake, Provider, violations
 from tests.protocol.rules import Rule
 from tests.protocol.search import Bounds
@@ -34,6 +34,16 @@ def test_with_any_provider_the_report_is_true_and_nobody_is_harmed(provider: Pro
 @pytest.mark.parametrize("mistake", Mistake, ids=attrgetter("name"))
 def test_each_mistake_with_weak_providers_is_found(mistake: Mistake) -> None:
     assert any(violations(provider, mistake) for provider in PROVIDERS)
+
+
+@pytest.mark.parametrize("provider", PROVIDERS, ids=str)
+def test_transient_faults_end_in_one_effect_and_a_commit(provider: Provider) -> None:
+    assert not recovery.violations(provider)
+
+
+@pytest.mark.parametrize("mistake", recovery.Mistake, ids=attrgetter("name"))
+def test_each_mistake_of_forward_recovery_is_found(mistake: recovery.Mistake) -> None:
+    assert any(recovery.violations(provider, mistake) for provider in PROVIDERS)
 
 
 @pytest.mark.parametrize("mistake", [None, *waits.Mistake], ids=str)

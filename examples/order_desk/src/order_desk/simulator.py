@@ -25,7 +25,8 @@ _FAULTS = {
     "dns": _Fault(
         "DNS is down",
         "Servers, payment and stock are undone.",
-        {"operation": "dns.register", "kind": "http_503"},
+        # It asks for a longer pause than the recovery deadline allows, so the order rolls back at once.
+        {"operation": "dns.register", "kind": "http_503", "retry_after_s": 3600},
     ),
     "card": _Fault(
         "The charge is declined",

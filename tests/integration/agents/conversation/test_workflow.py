@@ -67,7 +67,7 @@ async def test_two_identical_orders_are_two_orders(saga_env: DemoEnv) -> None:
 
 async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
-    await saga_env.world.fault("payments.capture", "http_503")
+    await saga_env.world.fault("payments.capture", "http_503", retry_after_s=3600)
 
     failed = await talk.say(ORDER, confirmed=True)
     await saga_env.world.clear_faults()

@@ -111,7 +111,7 @@ async def test_an_approval_is_in_the_log_with_the_person_who_decided(
 
 @pytest.mark.smoke
 async def test_a_rollback_is_in_the_log_in_order(audited: DemoEnv, folder: Path) -> None:
-    await audited.world.fault("dns.register", "http_503")
+    await audited.world.fault("dns.register", "http_503", retry_after_s=3600)
     report = await audited.run_plan(*ORDER_PLAN)
 
     entries = await in_the_log(folder, report.id, SagaState.COMPENSATED)

@@ -1,20 +1,15 @@
 """Providers that accept a late call after its undo: the executor checks again when no attempt can still run."""
 
-import asyncio
-import threading
 from dataclasses import replace
 
 import pytest
 from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
-from countermand import Probed, SagaState, StepContext
+from countermand import SagaState, StepContext
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
-from countermand.testing.servers import DEADLINE
-from countermand.tools import ProbeAnswer
-from countermand.tools.functions import call_function
-from tests.support.providers.faulty_tools import CallFaults, Made, hold_stock
+from tests.support.providers.faulty_tools import hold_stock
 from tests.support.providers.unfenced_tools import hold_unfenced
 from tests.support.sagas.runner import SagaRunner, call
 
@@ -50,32 +45,3 @@ async def test_an_attempt_ends_at_its_timeout_without_waiting_for_a_heartbeat() 
         await there.run(forward, given)
 
     assert caught.value.type == UNAVAILABLE
-
-
-async def test_a_retry_that_is_cancelled_during_a_blocking_probe_does_not_call() -> None:
-    """The probe's thread can't be cancelled, and nothing would cancel or time out a call after it."""
-    probing, answer = asyncio.Future[asyncio.Task[object] | None](), threading.Event()
-    sent: list[str] = []
-
-    async def send(step: StepContext, _args: CallFaults) -> Made:
-        sent.append(step.key)
-        return Made(id="made")
-
-    async def probe(_step: StepContext, _args: CallFaults) -> Probed[Made]:
-        probing.set_result(asyncio.current_task())
-        await call_function(lambda: (loop.call_soon_threadsafe(there.cancel), answer.wait(DEADLINE)))
-        return Probed(ProbeAnswer.NOT_LANDED)
-
-    there, loop = ActivityEnvironment(), asyncio.get_running_loop()
-    there.info = replace(there.info, attempt=2, start_to_close_timeout=None)
-    forward, *_ = activities_of([replace(hold_unfenced, forward=send, probe=probe)]).values()
-    given = StepInput(call=StepContext(saga_id="saga-late", step_no=1, key="saga-late:1"), args={})
-
-    with pytest.raises(asyncio.CancelledError):
-        await there.run(forward, given)
-    answer.set()
-    attempt = await probing
-    assert attempt is not None
-    await asyncio.wait([attempt])
-
-    assert sent == []

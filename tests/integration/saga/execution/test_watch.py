@@ -1,4 +1,4 @@
-"""A call that got no answer is watched for five minutes, which the time-skipping server lets pass."""
+"""A call that is given up without an answer is watched for five minutes, which the time-skipping server lets pass."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -91,7 +91,7 @@ class Gateway:
 async def skipping(tools: Toolset) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
     """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
     async with servers.temporal_skipping(CountermandPlugin(tools)) as server:
-        env = SagaEnv(client=server.client, task_queue="gateway", visibility=False)
+        env = SagaEnv(client=server.client, task_queue="gateway", visibility=False, recovery_timeout=timedelta())
         async with build_worker(env.client, task_queue=env.task_queue):
             yield env, server
         await check_workflows(env.client, env.started)

@@ -15,7 +15,7 @@ async def test_a_429_is_retried_no_sooner_than_its_retry_after(saga_env: DemoEnv
 
     assert report.state is SagaState.COMMITTED
     assert await saga_env.world.fired(fault) == 1
-    quoted, reserved = [
+    quoted, _probed, reserved = [
         event.event_time.ToDatetime()
         for event in (await handle.fetch_history()).events
         if event.HasField("activity_task_completed_event_attributes")

@@ -113,7 +113,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
 
 async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
-    await saga_env.world.fault("payments.capture", "http_503")
+    await saga_env.world.fault("payments.capture", "http_503", retry_after_s=3600)
     failed = await (await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)).result()
     left = await count_reservations(saga_env, tenant)
     await saga_env.world.clear_faults()

@@ -75,7 +75,7 @@ async def terminated_saga(env: DemoEnv, stray: str, _good: str) -> None:
     fault = await env.world.fault(
         "payments.authorize", "http_429", key=key_pattern(stray, AUTHORIZE), retry_after_s=3600
     )
-    plan = Plan(steps=order_plan(f"{stray}.example.dev"))
+    plan = Plan(steps=order_plan(f"{stray}.example.dev"), options=env.patient().options)
     handle = await env.client.start_workflow(PlannedSaga.run, plan, id=stray, task_queue=env.task_queue)
     await until(lambda: env.world.fired(fault))
     await handle.terminate("planted")

@@ -37,11 +37,11 @@ REST = 999
 
 @pytest.fixture
 async def env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    """A new namespace without a worker."""
+    """A new namespace without a worker, whose calls wait for as long as a provider asks."""
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_search_attributes(client)
     async with providers_at(world.url):
-        yield DemoEnv(client=client, task_queue=client.namespace, world=world)
+        yield DemoEnv(client=client, task_queue=client.namespace, world=world).patient()
 
 
 async def half_an_order(env: DemoEnv) -> str:

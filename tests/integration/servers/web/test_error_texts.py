@@ -4,7 +4,7 @@ from tests.support.servers.web_shop import Shop
 
 
 async def test_a_customer_reads_a_notice_where_an_operator_reads_the_error(shop: Shop) -> None:
-    await shop.served.world.fault("inventory.reserve", "http_503")
+    await shop.served.world.fault("inventory.reserve", "http_503", retry_after_s=3600)
     await shop.say("failing", shop.served.order())
     saga = await shop.say("failing", "yes")
     report = await shop.served.client.get_workflow_handle(saga).result()

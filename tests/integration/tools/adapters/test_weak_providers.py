@@ -60,6 +60,7 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
             undo=void,
             probe=_finds_nothing,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            execution=Execution(max_attempts=3),
         )(hold_behind_proxy).declaration
     )
 

@@ -67,7 +67,7 @@ async def test_a_script_places_an_order_after_the_approval_of_its_payment(
 
 
 async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    await saga_env.world.fault("dns.register", "http_503")
+    await saga_env.world.fault("dns.register", "http_503", retry_after_s=3600)
     turn = await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL), BYE), graph=ASKS)
 
     result = await turn.result()

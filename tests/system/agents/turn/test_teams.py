@@ -53,7 +53,7 @@ async def test_an_order_goes_through_four_agents_in_one_saga(saga_env: DemoEnv) 
 
 
 async def test_when_one_agents_step_fails_another_agents_charge_is_undone(saga_env: DemoEnv) -> None:
-    await saga_env.world.fault("cloud.create_cluster", "http_503")
+    await saga_env.world.fault("cloud.create_cluster", "http_503", retry_after_s=3600)
     talk = saga_env.chat(graph=desk)
 
     await talk.say(TEXT)

@@ -105,7 +105,7 @@ async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data
         servers = first.servers()
         assert len(servers) == 6
         await (await _client(first)).start_workflow("PlannedSaga", id="kept", task_queue="nobody")
-        fault = await WorldUnderTest(first.endpoints.world_url).fault("dns.register", "http_503")
+        fault = await WorldUnderTest(first.endpoints.world_url).fault("dns.register", "http_503", retry_after_s=3600)
         first.process.kill()
 
         # It opens the databases only after the last server has closed them.

@@ -245,7 +245,7 @@ async def race(env: DemoEnv) -> None:
     look = SweepInput(since=datetime.now(UTC))
     # The retry comes after an hour, so each saga waits here, charged.
     charged = await env.world.fault("cloud.create_cluster", "http_429", retry_after_s=3600)
-    handles = [await env.start_plan(*plan) for _ in range(RACED)]
+    handles = [await env.patient().start_plan(*plan) for _ in range(RACED)]
 
     async def all_charged() -> bool:
         return await env.world.fired(charged) == RACED

@@ -62,7 +62,7 @@ async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: DemoE
 
 
 async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
-    await saga_env.world.fault("dns.register", "http_503")
+    await saga_env.world.fault("dns.register", "http_503", retry_after_s=3600)
     failed = await saga_env.run_plan(*ORDER_PLAN)
 
     with pytest.raises(NotRevocable, match="only a committed or kept saga"):

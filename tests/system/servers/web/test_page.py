@@ -158,7 +158,7 @@ async def test_a_plan_does_not_count_as_a_saga(page: Page, served: Served) -> No
 
 @pytest.mark.gate
 async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -> None:
-    await served.world.fault("dns.register", "http_503")
+    await served.world.fault("dns.register", "http_503", retry_after_s=3600)
     for undo in ("cloud.delete_load_balancer", "cloud.terminate_cluster", "payments.void", "inventory.release"):
         await served.world.fault(undo, "slow", delay_s=0.2)
     await page.add_init_script(_RECORD_UNDOS)
@@ -367,7 +367,7 @@ async def test_a_page_catches_up_after_every_interruption(
 
 
 async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, full: bool) -> None:
-    await served.world.fault("dns.register", "http_503")
+    await served.world.fault("dns.register", "http_503", retry_after_s=3600)
     await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
     asking = order_desk(Policy(approvals={"reserve_stock": "always"}))

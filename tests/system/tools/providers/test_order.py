@@ -81,7 +81,7 @@ async def test_a_rejected_mail_rolls_the_order_back(saga_env: DemoEnv) -> None:
 
 async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(saga_env: DemoEnv) -> None:
     waiting = await saga_env.world.fault("stripe.capture_payment_intent", "http_429", retry_after_s=60)
-    order = await saga_env.start_plan(*UNTIL_THE_MAIL)
+    order = await saga_env.patient().start_plan(*UNTIL_THE_MAIL)
     await until(lambda: saga_env.world.fired(waiting))
     found = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     elsewhere = Target(address="other.example.net", zone_id="Z2FDTNDATAQYW2")

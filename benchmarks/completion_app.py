@@ -1,0 +1,234 @@
+# LangGraph's graphs are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""The agent of ``completion.py``, its four kinds of tool, and the process in which a contender runs its orders."""
+
+import asyncio
+import json
+import logging
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from itertools import product
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple
+
+import httpx
+from completion_provider import CLIENT_TIMEOUT, KILLS, PARTS, WRITES, Fault, Order
+from langchain.agents import create_agent
+from langchain.agents.middleware import ModelRetryMiddleware, ToolRetryMiddleware
+from langchain_core.messages import AIMessage, BaseMessage
+from langchain_core.tools import InjectedToolCallId, tool
+from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+from typing_extensions import override
+
+from countermand import Countermand, Probed, SagaRolledBack, SagaState, StepContext, compensable, restorable
+from countermand.settings import Settings
+from countermand.testing import OfflineModel
+from countermand.tools import ProbeAnswer
+
+KINDS = ("key", "probe", "read", "nothing")
+
+Ending = Literal["committed", "compensated", "needs_attention", "raised"]
+"""What is reported to an order's user. Without Countermand, a run that returns counts as committed."""
+
+_MODEL_OUTAGE = 5.0
+_BETWEEN_STARTS = 0.7
+"""Seconds. The orders start one after the other, so that load causes no further timeouts."""
+
+_RETRIES = 4
+"""With LangChain's default pauses, these bridge 15 seconds."""
+
+
+class Contender(NamedTuple):
+    """A way to run the agent. ``recovery_seconds`` is None for Countermand's default."""
+
+    name: str
+    title: str
+    retries: bool
+    is_wrapped: bool = False
+    recovery_seconds: float | None = None
+
+
+CONTENDERS = (
+    Contender("plain", "LangGraph", retries=False),
+    Contender("retrying", "LangGraph with retry middleware", retries=True),
+    Contender("interactive", "Countermand, 30 s", retries=True, is_wrapped=True),
+    Contender("batch", "Countermand, 10 min", retries=True, is_wrapped=True, recovery_seconds=600),
+)
+
+
+def orders_of(rounds: int) -> list[Order]:
+    return [Order(*values) for values in product(KINDS, Fault, range(WRITES), range(rounds))]
+
+
+class Overloaded(Exception):
+    """What a model's client raises in an outage."""
+
+    status_code = 529
+
+
+class Clerk(OfflineModel):
+    """Writes the items of the order that its user has named, one after the other."""
+
+    orders: dict[str, Order]
+    outages: dict[str, float]
+
+    @override
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        order = self.orders[messages[0].text]
+        written = sum(message.type == "tool" for message in messages)
+        if order.fault is Fault.MODEL_OUTAGE and written == order.position + 1:
+            began = self.outages.setdefault(order.id, time.monotonic())
+            if time.monotonic() < began + _MODEL_OUTAGE:
+                raise Overloaded
+        if written == WRITES:
+            return AIMessage("Done.")
+        item = order.items[written]
+        arguments = {"item": item} | (dict.fromkeys(PARTS, "booked") if order.kind == "read" else {})
+        return AIMessage("", tool_calls=[{"name": f"with_{order.kind}", "args": arguments, "id": item}])
+
+
+class Api:
+    """The provider's client."""
+
+    def __init__(self, url: str, orders: Sequence[Order]) -> None:
+        self._url = url
+        self._http = httpx.AsyncClient(timeout=CLIENT_TIMEOUT, limits=httpx.Limits(max_connections=None))
+        self._refused = {order.items[order.position] for order in orders if order.fault is Fault.REFUSED_CONNECTION}
+        # The orders that are killed must wait in their writes until all of them have got there.
+        self._held = {order.items[order.position] for order in orders if order.fault in KILLS}
+        self._closed_port = socket.socket()
+        self._closed_port.bind(("127.0.0.1", 0))
+
+    async def send(self, method: str, item: str, parts: Sequence[str] = PARTS, key: str = "") -> Any:  # noqa: ANN401 - JSON
+        """Send a request, and raise httpx's own errors."""
+        url = self._url
+        if item in self._refused and method in {"POST", "PUT"}:
+            self._refused.remove(item)
+            url = f"http://127.0.0.1:{self._closed_port.getsockname()[1]}"
+        timeout = None if item in self._held else CLIENT_TIMEOUT
+        headers = {"Idempotency-Key": key}
+        body = None if method == "GET" else parts
+        response = await self._http.request(method, f"{url}/{item}", json=body, headers=headers, timeout=timeout)
+        return response.raise_for_status().json()
+
+
+def plain_tools(api: Api) -> list[Any]:
+    @tool
+    async def with_key(item: str, call_id: Annotated[str, InjectedToolCallId]) -> str:
+        """Add an item."""
+        return await api.send("POST", item, key=call_id)
+
+    async def add(item: str) -> str:
+        """Add an item."""
+        return await api.send("POST", item)
+
+    @tool
+    async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
+        """Update an item."""
+        return await api.send("PUT", item)
+
+    return [with_key, tool("with_probe")(add), with_read, tool("with_nothing")(add)]
+
+
+def declared_tools(api: Api) -> list[Any]:  # noqa: C901 - four tools
+    async def remove(item: str) -> None:
+        await api.send("DELETE", item)
+
+    async def remove_by_key(item: str, call_key: str) -> None:  # noqa: ARG001 - an item has only one key
+        await api.send("DELETE", item)
+
+    async def find(item: str) -> str | Probed[Any] | None:
+        parts = await api.send("GET", item)
+        if 0 < len(parts) < len(PARTS):
+            return Probed(ProbeAnswer.INCOMPLETE)
+        return "added" if parts else None
+
+    async def read(item: str) -> dict[str, str]:
+        parts = await api.send("GET", item)
+        return {part: "booked" if part in parts else "free" for part in PARTS}
+
+    async def write(item: str, value: dict[str, str]) -> None:
+        await api.send("DELETE", item, [*value])
+
+    @compensable(undo=remove_by_key)
+    async def with_key(item: str, idempotency_key: str) -> str:
+        """Add an item."""
+        return await api.send("POST", item, key=idempotency_key)
+
+    @compensable(undo=remove, probe=find)
+    async def with_probe(item: str, step: StepContext) -> str:
+        """Add an item."""
+        existing = await api.send("GET", item) if step.attempt > 1 else []
+        return await api.send("POST", item, [part for part in PARTS if part not in existing])
+
+    @restorable(read=read, write=write)
+    async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
+        """Update an item."""
+        return await api.send("PUT", item)
+
+    @compensable(undo=remove)
+    async def with_nothing(item: str) -> str:
+        """Add an item."""
+        return await api.send("POST", item)
+
+    return [with_key, with_probe, with_read, with_nothing]
+
+
+async def ending_of(agent: Any, sagas: Countermand | None, order: Order, *, resumes: bool) -> Ending:  # noqa: ANN401 - a graph
+    """Run an order, and wait until its report is final."""
+    try:
+        await agent.ainvoke(None if resumes else {"messages": [order.id]}, {"configurable": {"thread_id": order.id}})
+    except SagaRolledBack as rolled_back:
+        report = rolled_back.report
+        while sagas and report.state is SagaState.COMPENSATING:
+            await asyncio.sleep(20)
+            report = await sagas.areport(report.id)
+        return "compensated" if report.state is SagaState.COMPENSATED else "needs_attention"
+    except (httpx.HTTPError, Overloaded):
+        return "raised"
+    return "committed"
+
+
+async def run(contender: Contender, url: str, rounds: int, threads: str, *, is_victim: bool) -> dict[str, Ending]:
+    """Start the orders in which this process will be killed; or else resume those, and run all others."""
+    orders = sorted(orders_of(rounds), key=lambda order: order.fault not in KILLS)
+    if is_victim:
+        orders = [order for order in orders if order.fault in KILLS]
+    api = Api(url, orders if is_victim else [order for order in orders if order.fault not in KILLS])
+    tools = declared_tools(api) if contender.is_wrapped else plain_tools(api)
+    middleware: list[Any] = []
+    if contender.retries:
+        middleware.append(ModelRetryMiddleware(max_retries=_RETRIES, on_failure="error"))
+        middleware.append(ToolRetryMiddleware(max_retries=_RETRIES, on_failure="error"))
+
+    async with AsyncExitStack() as stack:
+        saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(threads))
+        model = Clerk(orders={order.id: order for order in orders}, outages={})
+        agent: Any = create_agent(model, tools, middleware=middleware, checkpointer=saver)
+        sagas = None
+        if contender.is_wrapped:
+            settings = Settings(recovery_seconds=contender.recovery_seconds)
+            sagas = await stack.enter_async_context(Countermand(*tools, name=contender.name, settings=settings))
+            agent = sagas.wrap(agent)
+
+        running: dict[str, asyncio.Task[Ending]] = {}
+        for order in orders:
+            resumes = order.fault in KILLS and not is_victim
+            running[order.id] = asyncio.create_task(ending_of(agent, sagas, order, resumes=resumes))
+            if order.fault not in KILLS:
+                await asyncio.sleep(_BETWEEN_STARTS)
+        return {order_id: await task for order_id, task in running.items()}
+
+
+def main(name: str, url: str, rounds: str, threads: str, endings: str, role: str) -> None:  # noqa: PLR0917 - a command line
+    logging.disable()
+    contender = next(contender for contender in CONTENDERS if contender.name == name)
+    ended = asyncio.run(run(contender, url, int(rounds), threads, is_victim=role == "victim"))
+    Path(endings).write_text(json.dumps(ended), "utf-8")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
