@@ -46,8 +46,8 @@ def list_issues(state: str = "open") -> list[Issue]:
 
 
 @app.post(ISSUES)
-def open_issue(title: Annotated[str, Body(embed=True)]) -> Issue:
-    issue = Issue(number=next(issue_numbers), title=title)
+def open_issue(title: Annotated[str, Body()], body: Annotated[str, Body()] = "") -> Issue:
+    issue = Issue(number=next(issue_numbers), title=title, body=body)
     issues[issue.number] = issue
     return issue
 
@@ -75,6 +75,11 @@ def delete_issue(number: int) -> None:
 @app.put(ISSUES + "/{number}/labels", status_code=204)
 def set_labels(number: int, labels: Annotated[list[str], Body(embed=True)]) -> None:
     get_issue(number).labels = [{"name": name} for name in labels]
+
+
+@app.get(ISSUES + "/{number}/comments")
+def list_comments(number: int) -> list[Comment]:
+    return [comment for comment in comments.values() if comment.issue == number]
 
 
 @app.post(ISSUES + "/{number}/comments")

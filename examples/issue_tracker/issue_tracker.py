@@ -1,7 +1,8 @@
 """Tools for the issues of a Gitea server, which GITEA_URL and GITEA_TOKEN name.
 
 An update is ``restorable``: it says how its object is read and written, and needs no undo. A creation is
-``compensable``: its undo deletes the new object, unless a person has changed that object since.
+``compensable``: its undo deletes the new object, unless a person has changed that object since. Its probe finds
+the object by a hidden mark, so that a lost response needs no person.
 """
 
 import os
@@ -11,7 +12,7 @@ from typing import Any, Literal
 
 import httpx
 
-from countermand import Guarantees, compensable, read_only, restorable
+from countermand import Guarantees, StepContext, compensable, read_only, restorable
 
 Json = dict[str, Any]
 
@@ -103,6 +104,28 @@ def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
     send("PUT", f"{repo}/collaborators/{user}", permission=permission)
 
 
+def mark(call_key: str) -> str:
+    """Gitea has no idempotency keys, so a new object carries its call's key in a comment that Markdown hides."""
+    return f"<!-- {call_key} -->"
+
+
+def find_marked(path: str, call_key: str) -> Json | None:
+    """The object that a call has made, on any page of a list."""
+    response = api.get(path, params={"state": "all"}).raise_for_status()
+    while True:
+        for each in response.json():
+            if mark(call_key) in each["body"]:
+                return each
+        if "next" not in response.links:
+            return None
+        response = api.get(response.links["next"]["url"]).raise_for_status()
+
+
+def find_issue(repo: str, call_key: str) -> Json | None:
+    issue = find_marked(f"{repo}/issues", call_key)
+    return issue and {"number": issue["number"]}
+
+
 def read_new_issue(repo: str, result: Json) -> Json | None:
     return read_issue(repo, result["number"])
 
@@ -113,27 +136,35 @@ def delete_issue(repo: str, result: Json) -> None:
 
 @compensable(
     undo=delete_issue,
+    probe=find_issue,
     read=read_new_issue,
     fields=["title", "body", "state", "labels", "assignees", "comments"],
     guarantees=DIRECT,
 )
-def open_issue(repo: str, title: str) -> Json:
+def open_issue(repo: str, title: str, call: StepContext) -> Json:
     """Open an issue."""
-    return {"number": send("POST", f"{repo}/issues", title=title)["number"]}
+    return {"number": send("POST", f"{repo}/issues", title=title, body=mark(call.key))["number"]}
 
 
-def read_comment(repo: str, result: Json) -> Json | None:
-    return get(f"{repo}/issues/comments/{result['id']}")
+def find_comment(repo: str, number: int, call_key: str) -> Json | None:
+    comment = find_marked(f"{repo}/issues/{number}/comments", call_key)
+    return comment and {"id": comment["id"]}
+
+
+def read_comment(repo: str, result: Json, call_key: str) -> Json | None:
+    """A comment's text without its mark, so that it can be compared with the call's argument."""
+    comment = get(f"{repo}/issues/comments/{result['id']}")
+    return comment and {"body": comment["body"].removesuffix(f"\n\n{mark(call_key)}")}
 
 
 def delete_comment(repo: str, result: Json) -> None:
     send("DELETE", f"{repo}/issues/comments/{result['id']}")
 
 
-@compensable(undo=delete_comment, read=read_comment, fields=["body"], guarantees=DIRECT)
-def comment(repo: str, number: int, body: str) -> Json:
+@compensable(undo=delete_comment, probe=find_comment, read=read_comment, fields=["body"], guarantees=DIRECT)
+def comment(repo: str, number: int, body: str, call: StepContext) -> Json:
     """Comment on an issue."""
-    return {"id": send("POST", f"{repo}/issues/{number}/comments", body=body)["id"]}
+    return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(call.key)}")["id"]}
 
 
 TOOLS = [list_issues, edit_issue, set_state, set_labels, grant, open_issue, comment]

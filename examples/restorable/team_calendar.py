@@ -31,7 +31,9 @@ def get(calendar: str, uid: str) -> dict | None:
     response = api.get(f"{calendar}/{uid}.ics")
     if response.status_code == httpx.codes.NOT_FOUND:
         return None
-    return {"ics": response.raise_for_status().text, "etag": response.headers["ETag"]}
+    ics = response.raise_for_status().text
+    # By the summary, a saga recognizes the event that create_event has made, if the answer to that call is lost.
+    return {"ics": ics, "summary": vobject.readOne(ics).vevent.summary.value, "etag": response.headers["ETag"]}
 
 
 def put(calendar: str, uid: str, value: dict, version: str | None) -> None:

@@ -80,7 +80,7 @@ from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.retries import CALL_TIMEOUT
+from countermand.saga.model.retries import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.types import (
@@ -238,11 +238,25 @@ async def _read_after(
     request = AttemptRequest(tool, Operation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
         async with _attempt(pipeline, request):
-            snapshot = await tracking.after(call, load(tool.args, args), load(tool.result, result))
+            snapshot = await _with_retries(
+                lambda: tracking.after(call, load(tool.args, args), load(tool.result, result))
+            )
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
         log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}")
         return None
+
+
+async def _with_retries(read: Callable[[], Awaitable[Snapshot | None]]) -> Snapshot | None:
+    """Repeat a read after a transient fault. Without its value, a person may have to decide on the undo."""
+    for _ in range(PROBE_ATTEMPTS):
+        try:
+            return await read()
+        except Exception as error:
+            if not classify(error).is_transient:
+                raise
+            await asyncio.sleep(FIRST_RETRY_PAUSE.total_seconds())
+    return await read()
 
 
 def _undo(name: str, served: Mapping[str, ToolSpec], pipeline: Pipeline) -> Activity:

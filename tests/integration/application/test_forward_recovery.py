@@ -24,11 +24,13 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     SagaState,
+    StepContext,
     compensable,
     read_only,
     restorable,
 )
 from countermand.operations import settled
+from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Scripted, asks, says, simulated_settings
 from tests.support.providers.flaky_api import TRANSIENT, WINDOW, FlakyApi, RequestFault, flaky_api
@@ -275,6 +277,32 @@ async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand
         await asyncio.wait([run])
 
     assert (api.drain(), len(api.requests["b"])) == ({}, 1)
+
+
+async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: Countermand) -> None:
+    attempts: list[StepContext] = []
+
+    @compensable(undo=lambda: None, probe=lambda: None, guarantees=WINDOW)
+    def open_ticket(what: str, call: StepContext) -> str:
+        """Open a ticket."""
+        attempts.append(call)
+        if call.attempt == 1:
+            raise TimeoutError
+        return what
+
+    sagas.add(open_ticket)
+    report = (await sagas.wrap(agent_with(open_ticket, "printer")).ainvoke(GO)).report
+    # This is what a worker does whose attempt returns after Temporal has given it up.
+    await report_late(
+        await sagas.client(), LateResult(tool="open_ticket", call=attempts[0], result={"value": "second"})
+    )
+
+    async def needs_attention() -> bool:
+        return (await sagas.areport(report.id)).state is SagaState.NEEDS_ATTENTION
+
+    assert report.state is SagaState.COMMITTED
+    await until(needs_attention)
+    assert [(each.step_no, each.tool) for each in (await sagas.areport(report.id)).residuals] == [(2, "open_ticket")]
 
 
 # Past the pivot.

@@ -42,6 +42,7 @@ SAMPLE = [
     Case("bare", "flight", "after", None, resumed=False),
     Case("probed", "hotel", "begun", "async", resumed=False),
     Case("probed", "flight", "landed", "exit", resumed=True),
+    Case("probed", "hotel", "begun", "async", resumed=True),
     Case("keyed", "hotel", "before", "async", resumed=True),
     Case("keyed", "hotel", "landed", "async", resumed=True),
 ]
@@ -91,6 +92,8 @@ async def _judge(client: Client, case: Case, folder: Path) -> str:
     if case.tool == "bare" and case.moment in {"begun", "landed"}:
         assert (states, booked) == ({SagaState.NEEDS_ATTENTION}, [case.call] * (case.moment == "landed")), case
         return "in doubt"
+    if case.resumed and case.durability == "async" and case.moment in {"begun", "landed"}:
+        assert (states, made) == ({SagaState.COMMITTED}, ["flight", "hotel"]), f"the call was not adopted: {case}"
     # Only a run whose first saga was undone completely may start over.
     assert len(made) == len(set(made)) or states == {SagaState.COMPENSATED, SagaState.COMMITTED}, case
     if SagaState.COMMITTED in states:

@@ -21,7 +21,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.own_graphs import settings_for
-from tests.system.application import held_app
+from tests.system.application import batch_app, held_app
 
 
 @dataclass
@@ -31,7 +31,11 @@ class Order:
     turn: asyncio.Task[TurnResult]
 
     def files(self, kind: str) -> list[str]:
-        return sorted(file.name.partition(".")[0] for file in self.folder.glob(f"*.{kind}"))
+        return names_in(self.folder, f"*.{kind}")
+
+
+def names_in(folder: Path, pattern: str) -> list[str]:
+    return sorted(file.name.partition(".")[0] for file in folder.glob(pattern))
 
 
 async def start_worker(name: str, settings: Settings) -> asyncio.subprocess.Process:
@@ -155,3 +159,31 @@ async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
     assert endings == ["committed"] * len(folders)
     calls = {tuple(sorted(file.name.partition(".")[0] for file in folder.glob("*.called"))) for folder in folders}
     assert calls == {("flight", "hotel")}
+
+
+@pytest.mark.timeout(3600)
+async def test_kills_at_random_moments_of_a_batch_roll_back_no_line(
+    temporal_local: Client, tmp_path: Path, full: bool
+) -> None:
+    name, settings, kills = uuid.uuid4().hex, settings_for(temporal_local, tmp_path), 50 if full else 3
+    folders = [tmp_path / f"line-{number}" for number in range(20 + 5 * kills)]
+    for folder in folders:
+        folder.mkdir()
+
+    workers = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", batch_app.__name__, name, tmp_path, str(kills)),
+        env=os.environ | settings.environment,
+        cwd=Path(__file__).parents[3],
+        start_new_session=True,
+    )
+    try:
+        async with Countermand(name=name, settings=settings) as sagas:
+            graph = ServedGraph(name=batch_app.GRAPH, task_queue=sagas.task_queue, lease=timedelta(seconds=30))
+            lines = await sagas.arun_batch([*map(str, folders)], graph=graph, concurrency=16)
+    finally:
+        os.killpg(workers.pid, signal.SIGKILL)
+        await workers.wait()
+
+    assert [line for line in lines if line.ending != "committed"] == []
+    assert {tuple(names_in(folder, "*")) for folder in folders} == {batch_app.ITEMS}
+    assert len(names_in(tmp_path, "*.killed")) == kills

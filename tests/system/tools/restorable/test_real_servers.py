@@ -103,8 +103,9 @@ async def _judge(sagas: Countermand, site: Site, run: str, before: State, log: l
             assert is_reported and is_whole_object, (  # noqa: PT018 - one claim
                 f"{run}: {field} is {found.get(field)!r}, not {expected.get(field)!r}\n{story}\n{left}"
             )
-    if not any(event.edited or event.fault for event in log):
+    if not any(event.edited or event.fault == "kill" for event in log):
         assert report.state is SagaState.COMPENSATED, f"{run}: {left}"
+        counted += {"runs with only lost answers" for event in log if event.fault}
     return counted
 
 

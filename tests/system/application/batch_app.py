@@ -1,0 +1,93 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
+"""Workers of a batch that kill themselves at random moments. Their provider is a folder: each booking is a file.
+
+``python -m tests.system.application.batch_app NAME FOLDER KILLS`` replaces each worker that dies.
+"""
+
+import itertools
+import os
+import signal
+import sys
+import threading
+import uuid
+from datetime import timedelta
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from langchain.agents import create_agent
+
+from countermand import Countermand, Guarantees, StepContext, compensable
+from tests.system.application.held_app import Planner
+
+GRAPH = "clerk"
+ITEMS = ("car", "flight", "hotel")
+_WORKERS = 3
+
+_draw = Random()  # noqa: S311 - not a secret
+_calls = itertools.count(1)
+_fatal_call: list[int] = []
+
+
+def _travel() -> None:
+    """The network's latency, during which a kill may strike."""
+    threading.Event().wait(_draw.uniform(0, 0.05))
+
+
+def _book(path: str) -> str:
+    if [next(_calls)] == _fatal_call:
+        threading.Timer(_draw.uniform(0, 0.3), os.kill, (os.getpid(), signal.SIGKILL)).start()
+    _travel()
+    Path(path).touch()
+    _travel()
+    return path
+
+
+def _find(what: str, call_key: str) -> str | None:
+    return next(map(str, Path(what).parent.glob(f"*.{call_key}.*")), None)
+
+
+def _cancel(what: str, call_key: str) -> None:
+    if booking := _find(what, call_key):
+        Path(booking).unlink()
+
+
+@compensable(undo=_cancel)
+def keyed(what: str, idempotency_key: str) -> str:
+    """Book once for each key."""
+    return _book(f"{what}.{idempotency_key}.once")
+
+
+@compensable(undo=_cancel, probe=_find, guarantees=Guarantees(late_calls_within=timedelta(seconds=2)))
+def probed(what: str, call: StepContext) -> str:
+    """Book each time."""
+    return _book(f"{what}.{call.key}.{uuid.uuid4().hex}")
+
+
+def _bookings(folder: str) -> list[list[tuple[str, dict[str, str]]]]:
+    tools = itertools.cycle(("keyed", "probed"))
+    return [[(tool, {"what": f"{folder}/{item}"})] for tool, item in zip(tools, ITEMS, strict=False)]
+
+
+def _work(name: str, *, is_doomed: bool) -> None:
+    _draw.seed()
+    _fatal_call[:] = [_draw.randint(1, 12)] * is_doomed
+    agent: Any = create_agent(Planner(plan=_bookings), [keyed, probed])
+    with Countermand(keyed, probed, name=name) as sagas:
+        sagas.serve(agent, name=GRAPH)
+        signal.pause()
+
+
+def _keep_running(name: str, folder: Path, kills: int) -> None:
+    """Forking saves the workers' imports. Each death leaves a file."""
+    for number in itertools.count():
+        if number >= _WORKERS:
+            pid, _ = os.wait()
+            (folder / f"{pid}.killed").touch()
+        if os.fork() == 0:
+            _work(name, is_doomed=number < kills)
+
+
+if __name__ == "__main__":
+    _keep_running(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
