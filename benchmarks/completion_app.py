@@ -179,8 +179,10 @@ def declared_tools(api: Api) -> list[Any]:  # noqa: C901 - four tools
 
 async def ending_of(agent: Any, sagas: Countermand | None, order: Order, *, resumes: bool) -> Ending:  # noqa: ANN401 - a graph
     """Run an order, and wait until its report is final."""
+    request = None if resumes else {"messages": [order.id]}
     try:
-        await agent.ainvoke(None if resumes else {"messages": [order.id]}, {"configurable": {"thread_id": order.id}})
+        # With LangGraph's default durability, a kill may come before the run's first checkpoint.
+        await agent.ainvoke(request, {"configurable": {"thread_id": order.id}}, durability="sync")
     except SagaRolledBack as rolled_back:
         report = rolled_back.report
         while sagas and report.state is SagaState.COMPENSATING:

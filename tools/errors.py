@@ -60,6 +60,7 @@ from countermand.saga.pipeline.faults import (
     classify,
     got_no_answer,
     has_content_blocks,
+    has_retried,
     is_network_failure,
     is_of_read_request,
     is_server_error,
@@ -78,6 +79,7 @@ _ADVISE_SINGLE_WRITE = (
     "If the tool sends only one request that writes, and its client does not repeat it, declare "
     "Guarantees(single_write=True)"
 )
+_ADVISE_WINDOW = "To have such a call resent sooner, declare Guarantees(late_calls_within=...)"
 _ADVISE_KEY_OR_PROBE = "To resolve such a call without a person, declare a probe, or take an idempotency_key"
 
 
@@ -130,6 +132,9 @@ class ErrorRules:
         error = self._unwrap(raised)
         if self.is_read or isinstance(error, CountermandError):
             return ""
+        waits_for_default_window = self.has_probe and self.guarantees.late_calls_within is None
+        if waits_for_default_window and not self.guarantees.idempotent and self._is_transient(raised):
+            return _ADVISE_WINDOW
         if _is_rate_limit(error) or was_never_sent(error, self.already_handled):
             # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was turned away.
             if not self.guarantees.idempotent and not is_of_read_request(error):
@@ -141,6 +146,9 @@ class ErrorRules:
             # The saga can already resolve an unknown outcome by itself.
             return ""
         return _ADVISE_KEY_OR_PROBE
+
+    def _is_transient(self, raised: BaseException) -> bool:
+        return classify(raised, self.already_handled).is_transient
 
     def _unwrap(self, raised: BaseException) -> BaseException:
         """Find the error to judge: the first one in the chain of causes that is more than a wrapper."""
@@ -178,6 +186,9 @@ class ErrorRules:
     def _is_declared(self, error: BaseException) -> bool:
         """Whether ``refusals`` covers an error. It never covers one that itself says that there may be an effect."""
         if isinstance(error, ToolUnavailable | PartlyDone) or is_server_error(error):
+            return False
+        if has_retried(error) and not self.is_read:
+            # The provider has refused only the last request. "Already exists" may be the work of the first.
             return False
         return isinstance(error, self.refusals or ())
 
@@ -222,7 +233,7 @@ class ErrorRules:
 
     def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
         """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""
-        if got_no_answer(raised, self.already_handled):
+        if got_no_answer(raised, self.already_handled) or has_retried(error):
             return None
         if is_tool_exception(error):
             # For an MCP server's error, suggest ``ToolException`` itself: the adapter's own subclass is private.

@@ -40,7 +40,7 @@ from countermand.agents.calls.arguments import (
     state_read_by,
     without_defaults,
 )
-from countermand.agents.calls.caller import Caller, CallerLeft
+from countermand.agents.calls.caller import Caller, CallerLeft, SyncCaller
 from countermand.agents.calls.duplicates import check_not_duplicate
 from countermand.agents.calls.engine import Handoff
 from countermand.agents.calls.entries import CallSite, Entry
@@ -358,7 +358,7 @@ class StepCall:
         invocation = self._with_edits()
         args = recorded_arguments(invocation, dry_run=transaction.options.dry_run)
         self._check_may_be_made(args)
-        request = await self._request(args, stalled=stalled)
+        request = await self._request(args, caller, stalled=stalled)
 
         self._code.last = Attempt()
         handoff = Handoff(invocation.tool.definition, self._code.context, caller, partial(self._code.job, invocation))
@@ -401,10 +401,10 @@ class StepCall:
         if not self._is_read:
             check_not_duplicate(transaction.memo, entry, self._site, is_strict=transaction.options.is_strict)
 
-    async def _request(self, args: JsonObject, *, stalled: timedelta) -> CallRequest:
+    async def _request(self, args: JsonObject, caller: Caller, *, stalled: timedelta) -> CallRequest:
         """Build the call's next request, with a person's last answer to its approval, if there is one."""
         answer = self._entry.answers[-1] if self._entry.answers else None
-        details = await self._details(args, answer, stalled=stalled)
+        details = await self._details(args, answer, caller, stalled=stalled)
         return CallRequest(
             id=uuid.uuid4().hex,
             tool=self._tool.name,
@@ -415,7 +415,9 @@ class StepCall:
             details=details,
         )
 
-    async def _details(self, args: JsonObject, answer: Answer | None, *, stalled: timedelta) -> CallDetails:
+    async def _details(
+        self, args: JsonObject, answer: Answer | None, caller: Caller, *, stalled: timedelta
+    ) -> CallDetails:
         """Collect what the saga needs to judge and run the call. It has neither the tool nor the run's messages."""
         transaction = self._transaction
         engine = transaction.engine
@@ -450,6 +452,7 @@ class StepCall:
             shares_task=shares_task and answer is not None,
             waited_for_locks=stalled,
             can_pause=self._task.resumable_id is not None,
+            blocks_caller=isinstance(caller, SyncCaller) and not runs_on_worker(definition.tool),
             policy=self._policy_to_send(),
             new_names=name_index.new_names(),
         )

@@ -257,6 +257,7 @@ class CallDetails(Frozen):
         shares_task: A person has answered this model call, and its task reruns for each parallel call's answer.
         waited_for_locks: How much of its ``lock_timeout`` the call has used in its process.
         can_pause: Its run can be interrupted, and resumed later.
+        blocks_caller: The tool's code runs in the thread that waits for the call, so no timeout frees that thread.
         policy: The client's, unless the saga is known to have the same. A later release may have further rules.
         new_names: The names of the client's renamed tools, by their former names.
     """
@@ -276,6 +277,7 @@ class CallDetails(Frozen):
     shares_task: bool = False
     waited_for_locks: timedelta = timedelta()
     can_pause: bool = False
+    blocks_caller: bool = False
     policy: Policy = Policy()
     new_names: dict[str, str] = Field(default={})
 

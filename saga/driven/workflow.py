@@ -577,6 +577,7 @@ class ApplicationSaga:
         # Only a saga that starts its own clients numbers them, and replaces a client that is lost.
         step.adoptable = self._client != 0
         step.can_finish_later = details.can_pause or step.adoptable or step.tool.outbox
+        step.blocks_caller = details.blocks_caller
         step.waited_for_locks = details.waited_for_locks
         if self._start.rollback != "on_refusal":
             # In these modes the graph may handle a provider's outage itself, so a failed call must not end the saga.

@@ -238,9 +238,8 @@ async def _read_after(
     request = AttemptRequest(tool, Operation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
         async with _attempt(pipeline, request):
-            snapshot = await _with_retries(
-                lambda: tracking.after(call, load(tool.args, args), load(tool.result, result))
-            )
+            read = partial(tracking.after, call, load(tool.args, args), load(tool.result, result))
+            snapshot = await _with_retries(read)
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
         log_for_saga(f"the object of {tool.name} can't be read after its call: {as_one_line(error)}")
@@ -389,6 +388,7 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     async def probe(step: StepInput) -> ProbeOutput:
         # Noted before the probe: an attempt that ends while the probe runs may have landed just after it looked.
         may_still_land = pipeline.attempts.may_still_land(step.call)
+        attempt_runs = pipeline.attempts.is_running(step.call)
         async with _attempt(pipeline, AttemptRequest(tool, Operation.PROBE, CALL_TIMEOUT, step.call)):
             await check_environment(step.call)
             stored = Payloads(step.args, None, step.snapshot)
@@ -403,7 +403,7 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
 
         # Say the call's thread still runs in this worker. "Not landed" would then be true only for the moment.
         if may_still_land and probed.answer in {ProbeAnswer.NOT_LANDED, ProbeAnswer.INCOMPLETE}:
-            return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True)
+            return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True, attempt_runs=attempt_runs)
 
         result = None
         # An object's value does not show who has set it, so it replaces a call's result only after a lost answer.

@@ -38,7 +38,7 @@ from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, UNAVAILA
 from countermand.saga.model.errors import FaultKind
 from countermand.saga.model.in_workflow import missed_heartbeat, wait_until, workflow_logger
 from countermand.saga.model.reports import CauseKind, PendingStep
-from countermand.saga.model.retries import MIN_ATTEMPTS, PROBE_LAG, SHORT_WAIT, backoff, timeout_past_pivot
+from countermand.saga.model.retries import LATE_WINDOW, MIN_ATTEMPTS, PROBE_LAG, SHORT_WAIT, backoff, timeout_past_pivot
 from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
 
 NO_RESULT = "it landed, but its result is not known, or is over max_bytes"
@@ -104,6 +104,8 @@ class ForwardRecovery:
         # From when on an empty probe allows a resend without a key, and from when on it proves that there is no effect.
         self._resend_from = workflow.now()
         self._may_land_until = workflow.now()
+        # A blocking attempt that never returns must not hold the saga's earlier effects for ever.
+        self._blocked_until = workflow.now() + step.tool.timeout + LATE_WINDOW
         # The latest probe since the latest attempt.
         self._probed: ProbeOutput | None = None
 
@@ -292,6 +294,7 @@ class ForwardRecovery:
             return False
         if workflow.now() >= self._deadline and not self._has_guaranteed_attempt:
             await self._wait_for_adoption()
+            self._restart_if_caller_is_blocked()
         self._restart_if_adopted()
 
         pause = self._next_pause(retry_after)
@@ -371,6 +374,12 @@ class ForwardRecovery:
             self._request = self._step.call.request
             self._began = workflow.now()
             self._pauses = 0
+
+    def _restart_if_caller_is_blocked(self) -> None:
+        """Keep waiting while a blocking attempt holds its caller anyway, since its client may yet retry and succeed."""
+        attempt_runs = self._probed is not None and self._probed.attempt_runs
+        if self._timeout and self._step.blocks_caller and attempt_runs and workflow.now() < self._blocked_until:
+            self._began = workflow.now()
 
     # The limits.
 

@@ -96,6 +96,8 @@ class Step:
     """Set while the call is being recovered from a fault that does not pass at once."""
     can_finish_later: bool = True
     """The code that waits for the call can continue whenever the call ends, even if its user no longer waits."""
+    blocks_caller: bool = False
+    """The caller can't continue until the tool's code returns, even if the call is given up."""
     releases_caller: bool = False
     """The recovery has outlasted its caller's deadline, and pauses in the background."""
     completed_by: str = "executor"

@@ -158,6 +158,7 @@ class ProbeOutput(Frozen):
     """A probe's answer, with the forward call's result if it landed and the result is not too large.
 
     ``too_early``: the answer is unknown only because the worker has an attempt that may still take effect.
+    ``attempt_runs``: that attempt's code has not even returned yet.
     """
 
     answer: ProbeAnswer
@@ -166,6 +167,7 @@ class ProbeOutput(Frozen):
     pending: _Unfinished = None
     failure: str = Field(default="", exclude_if=lambda failure: not failure)
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)
+    attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
 
 
 class PriceInput(Frozen):

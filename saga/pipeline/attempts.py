@@ -130,6 +130,10 @@ class Attempts:
         """Whether this worker still runs an attempt at a step, or a late attempt's effect may not be visible yet."""
         return call.step_id in self._followed.values()
 
+    def is_running(self, call: StepContext) -> bool:
+        """Whether the code of an attempt at a step has not returned yet, although it may have been given up."""
+        return any(step_id == call.step_id and not task.done() for task, step_id in self._followed.items())
+
     async def follow(self, tool: ToolSpec, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
         """Make an attempt in a task of its own, which outlives the activity if its code can't be cancelled.
 

@@ -74,6 +74,16 @@ _REJECTIONS = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
 _MAY_PASS = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT, HTTPStatus.TOO_EARLY}
 """The other client errors of RFC 9110 and RFC 8470 that a retry may avoid."""
 
+_AWS_THROTTLING = {
+    "ProvisionedThroughputExceededException",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "Throttling",
+    "ThrottlingException",
+    "TooManyRequestsException",
+}
+"""The error codes with which AWS says "too many requests", mostly with HTTP 400."""
+
 _PROMPT_REJECTION = timedelta(seconds=3)
 """A later rejection may come from a proxy that has given up on the provider, or from the tool's own retry loop."""
 
@@ -110,14 +120,14 @@ def _is_only_request(
     rejection: BaseException, wrappers: Sequence[BaseException], earlier: Sequence[BaseException], duration: timedelta
 ) -> bool:
     """Whether nothing suggests that another copy of a rejected request has reached the provider."""
-    if _has_retried(rejection) or _follows_failed_request(rejection, earlier):
+    if has_retried(rejection) or _follows_failed_request(rejection, earlier):
         return False
     if not all(map(_is_of_http_client, [*wrappers, rejection])):
         return duration < _SHORTEST_SDK_BACKOFF
     return duration < _PROMPT_REJECTION or _is_instance(rejection, *_CONNECT_TIMEOUTS)
 
 
-def _has_retried(error: BaseException) -> bool:
+def has_retried(error: BaseException) -> bool:
     """Whether botocore or urllib3 reports that it has repeated the request."""
     by_botocore = _field(error, "response", "ResponseMetadata", "RetryAttempts")
     by_urllib3 = _field(error, "response", "raw", "retries", "history")
@@ -225,7 +235,9 @@ def causes(error: BaseException, already_handled: BaseException | None) -> Itera
 
 
 def status_of(error: BaseException) -> int | None:
-    """The HTTP status that this very error carries, if any."""
+    """The HTTP status that this very error carries, if any. A throttled request to AWS counts as HTTP 429."""
+    if str(_field(error, "response", "Error", "Code")) in _AWS_THROTTLING:
+        return HTTPStatus.TOO_MANY_REQUESTS.value
     places = (
         ("status_code",),
         ("status",),
@@ -247,6 +259,9 @@ def retry_after_of(error: BaseException, already_handled: BaseException | None =
     for cause in causes(error, already_handled):
         if isinstance(cause, ToolUnavailable):
             return cause.retry_after
+        own_field = _field(cause, "retry_after")
+        if isinstance(own_field, str | int | float):
+            return parse_retry_after(own_field if isinstance(own_field, str) else f"{own_field:.0f}")
         for place in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
             headers: Any = _field(cause, *place)
             if not hasattr(headers, "items"):

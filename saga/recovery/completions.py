@@ -51,6 +51,7 @@ from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import Effect, JsonObject, Outcome, ProbeAnswer, SagaOptions
+from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.pipeline.attempts import LateResult
 from countermand.saga.recovery.residuals import hold
@@ -333,13 +334,30 @@ async def hold_late_result(late: LateResult) -> None:
         if step.no != late.call.step_no or step.tool != late.tool:
             continue
         tool = served_tools().named(late.tool)
-        # Say a worker stalls before it sends its request. Another finds no effect, and resends the call without a key.
-        is_duplicate = not tool.repeatable and late.call.attempt < step.call.attempt
+        is_duplicate = _is_second_effect(late, step, tool)
         if is_duplicate and step.compensation is Compensation.NONE and step.outcome is Outcome.DONE:
-            why = f"step {step.no} ({late.tool}) had its effect twice, as a stalled attempt landed after its resend"
+            why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
             await reopen_step(client, saga, _duplicate_of(step, late, last_step_no=steps[-1].no), why)
         elif is_duplicate or _is_unwanted(step, tool, saga.state):
             await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
+
+
+def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> bool:
+    """Whether an attempt that has returned late has had another effect than the one that its step knows of.
+
+    - A worker stalls before it sends its request. Another finds no effect, and resends the call.
+    - The probe finds the server "a". The attempt's SDK has got no answer, retries, and returns the server "b".
+    """
+    if tool.repeatable:
+        return False
+    if late.call.attempt < step.call.attempt:
+        return True
+    if tool.reads_first:
+        # What was found is the object, and not the call's result. And a repeated update sets the same values.
+        return False
+    found = step.result or {}
+    known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
+    return any(late.result.get(name, found[name]) != found[name] for name in known)
 
 
 def _duplicate_of(step: RecordedStep, late: LateResult, *, last_step_no: int) -> RecordedStep:

@@ -30,6 +30,8 @@ from countermand import (
     restorable,
 )
 from countermand.operations import settled
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.ids import LATE
 from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Scripted, asks, says, simulated_settings
@@ -303,6 +305,43 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
     assert report.state is SagaState.COMMITTED
     await until(needs_attention)
     assert [(each.step_no, each.tool) for each in (await sagas.areport(report.id)).residuals] == [(2, "open_ticket")]
+
+
+async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:
+    have_committed, attempts = threading.Event(), list[StepContext]()
+
+    @compensable(undo=lambda: None, probe=lambda: "a", execution=Execution(timeout=timedelta(seconds=0.3)))
+    def rent_server(what: str, call: StepContext) -> str:
+        """Rent a server."""
+        attempts.append(call)
+        have_committed.wait()
+        return what
+
+    sagas.add(rent_server)
+    reports = [(await sagas.wrap(agent_with(rent_server, what)).ainvoke(GO)).report for what in ("a", "b")]
+    have_committed.set()
+    for attempt in attempts:
+        late = (await sagas.client()).get_workflow_handle(f"{LATE}{attempt.step_id}/1")
+        await until(lambda late=late: if_found(late.describe()))
+        await late.result()
+
+    assert [report.state for report in reports] == ["committed", "committed"]
+    assert [(await sagas.areport(report.id)).state for report in reports] == ["committed", "needs_attention"]
+
+
+def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: Countermand) -> None:
+    servers: list[str] = []
+
+    @compensable(undo=servers.clear, probe=lambda: bool(servers), execution=Execution(timeout=timedelta(seconds=0.3)))
+    def create_server(what: str) -> str:
+        """Create a server."""
+        # Its SDK waits for a lost request, and then retries.
+        threading.Event().wait(2 * SHORT_DEADLINE)
+        servers.append(what)
+        return what
+
+    impatient.add(create_server)
+    assert (state_after(impatient, agent_with(create_server, "web")), servers) == (SagaState.COMMITTED, ["web"])
 
 
 # Past the pivot.

@@ -5,15 +5,19 @@ import urllib.request
 from collections.abc import Callable, Generator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
+from typing import Any
 
 import httpx
 import pytest
 import requests
+from botocore.exceptions import ClientError
 from requests.adapters import HTTPAdapter, Retry
 
+from countermand import Guarantees, ToolRefused
 from countermand.saga.model.errors import FaultKind
 from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.pipeline.faults import classify, retry_after_of, was_never_sent
+from countermand.tools.errors import ErrorRules
 from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider, with_httpx
 
 AT_ONCE = timedelta(milliseconds=10)
@@ -119,6 +123,30 @@ def test_a_tools_own_retry_hides_no_request(provider: Provider, closed_url: str,
 
 def test_a_refused_read_says_nothing_of_an_earlier_write(closed_url: str) -> None:
     assert not was_never_sent(error_of(lambda url: requests.get(url, timeout=10), closed_url), None)
+
+
+def aws_error(code: str, retries: int) -> ClientError:
+    response: Any = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": 400, "RetryAttempts": retries}}
+    return ClientError(response, "CreateUser")
+
+
+def test_throttling_by_aws_is_a_rejection_despite_its_status() -> None:
+    assert classify(aws_error("ThrottlingException", retries=0), duration=AT_ONCE) is FaultKind.REJECTED
+
+
+@pytest.mark.parametrize(("retries", "is_refusal"), [(0, True), (1, False)])
+def test_the_refusal_of_a_clients_retry_may_follow_an_effect(retries: int, is_refusal: bool) -> None:
+    rules = ErrorRules(refusals=(ClientError,), guarantees=Guarantees())
+
+    assert isinstance(rules.judge(aws_error("EntityAlreadyExists", retries)), ToolRefused) is is_refusal
+
+
+@pytest.mark.parametrize("value", ["20", 20, 19.9])
+def test_retry_after_may_be_a_field_of_the_error(value: object) -> None:
+    error: Any = Exception()
+    error.retry_after = value
+
+    assert retry_after_of(error) == timedelta(seconds=20)
 
 
 def test_retry_after_may_be_a_date() -> None:
