@@ -104,7 +104,7 @@ class ForwardRecovery:
         # From when on an empty probe allows a resend without a key, and from when on it proves that there is no effect.
         self._resend_from = workflow.now()
         self._may_land_until = workflow.now()
-        # A blocking attempt that never returns must not hold the saga's earlier effects for ever.
+        # A blocking attempt that never returns must not hold the saga's earlier effects forever.
         self._blocked_until = workflow.now() + step.tool.timeout + LATE_WINDOW
         # The latest probe since the latest attempt.
         self._probed: ProbeOutput | None = None

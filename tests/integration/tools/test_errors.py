@@ -16,7 +16,13 @@ from pydantic import TypeAdapter
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 from countermand import Guarantees, PartlyDone, ToolRefused
-from countermand.saga.model.errors import AtLeastPartlyDone, PresumedRefusal, ToolError, ToolUnavailable
+from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
+    ClassifiedFault,
+    PresumedRefusal,
+    ToolError,
+    ToolUnavailable,
+)
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.errors import ErrorRules
@@ -127,7 +133,7 @@ def test_a_rejection_is_a_refusal_only_if_it_is_declared(client: str, provider: 
     undeclared = judge(error)
 
     assert (type(declared), str(declared)) == (ToolRefused, str(error))
-    assert type(undeclared) is ToolUnavailable
+    assert type(undeclared) is ClassifiedFault
     assert "always means that nothing happened, declare refusals=(" in str(undeclared)
 
 
@@ -137,7 +143,7 @@ def test_a_server_error_is_unknown_even_if_it_is_declared(client: str, provider:
 
     meaning = judge(error_for(500, client, provider, wrap), refusals=(kind, stripe.StripeError))
 
-    assert type(meaning) is ToolUnavailable
+    assert type(meaning) is ClassifiedFault
     assert str(meaning).endswith("declare a probe, or take an idempotency_key")
 
 
@@ -148,9 +154,9 @@ def test_a_lost_answer_is_unknown(client: str, provider: Provider, wrap: Wrapper
 
     meaning = judge(error, refusals=(kind,))
 
-    assert type(meaning) is ToolUnavailable
+    assert type(meaning) is ClassifiedFault
     assert str(meaning).endswith("declare a probe, or take an idempotency_key")
-    assert type(judge(error, is_read=True)) is ToolUnavailable
+    assert type(judge(error, is_read=True)) is ClassifiedFault
 
 
 @pytest.mark.parametrize("client", CLIENTS)
@@ -167,7 +173,7 @@ def test_only_a_single_write_is_busy_after_a_429(client: str, provider: Provider
     assert isinstance(keyed, ToolUnavailable)
     assert keyed.retry_after == timedelta(seconds=1)
     assert type(judge(error, refusals=refusals)) is ToolRefused
-    assert type(undeclared) is ToolUnavailable
+    assert type(undeclared) is ClassifiedFault
     assert "single_write=True" in str(undeclared)
 
 
@@ -176,15 +182,15 @@ def test_a_429_to_a_read_may_follow_the_write(provider: Provider, wrap: Wrapper)
 
     error = raised_by(wrap, lambda: httpx.get(provider.url).raise_for_status())
 
-    assert type(judge(error, guarantees=SINGLE_WRITE)) is ToolUnavailable
+    assert type(judge(error, guarantees=SINGLE_WRITE)) is ClassifiedFault
 
 
 @pytest.mark.parametrize(
     ("statement", "refusals", "expected"),
     [
         ("insert into seats values (null)", (IntegrityError,), ToolRefused),
-        ("insert into seats values (null)", None, ToolUnavailable),
-        ("insert into rooms values (1)", (IntegrityError,), ToolUnavailable),
+        ("insert into seats values (null)", None, ClassifiedFault),
+        ("insert into rooms values (1)", (IntegrityError,), ClassifiedFault),
         ("insert into rooms values (1)", (OperationalError,), ToolRefused),
     ],
 )
@@ -202,14 +208,14 @@ def test_an_error_of_a_database(wrap: Wrapper, statement: str, refusals: Any, ex
         (ToolRefused, TimeoutError, None, ToolRefused),
         (ConnectionSoldOut, None, (ConnectionSoldOut,), ToolRefused),
         (ConnectionSoldOut, TimeoutError, (ConnectionSoldOut,), ToolRefused),
-        (ConnectionSoldOut, None, None, ToolUnavailable),
-        (Declined, None, (ConnectionSoldOut,), ToolUnavailable),
-        (KeyError, ConnectionSoldOut, (ConnectionSoldOut,), ToolUnavailable),
-        (KeyError, ToolRefused, None, ToolUnavailable),
-        (ToolUnavailable, None, (ToolError,), ToolUnavailable),
+        (ConnectionSoldOut, None, None, ClassifiedFault),
+        (Declined, None, (ConnectionSoldOut,), ClassifiedFault),
+        (KeyError, ConnectionSoldOut, (ConnectionSoldOut,), ClassifiedFault),
+        (KeyError, ToolRefused, None, ClassifiedFault),
+        (ToolUnavailable, None, (ToolError,), ClassifiedFault),
         (ToolException, None, None, PresumedRefusal),
         (ToolException, None, (ConnectionSoldOut,), PresumedRefusal),
-        (ToolException, None, (), ToolUnavailable),
+        (ToolException, None, (), ClassifiedFault),
         (BookingFailed, TimeoutError, (BookingFailed,), ToolRefused),
         (PartlyDone, None, None, PartlyDone),
         (PartlyDone, ToolRefused, None, PartlyDone),
@@ -241,7 +247,7 @@ def test_what_the_caller_is_handling_is_no_cause(wrap: Wrapper) -> None:
     else:
         meanings = []
 
-    assert [type(meaning) for meaning in meanings] == [PresumedRefusal, ToolUnavailable]
+    assert [type(meaning) for meaning in meanings] == [PresumedRefusal, ClassifiedFault]
 
 
 def test_a_server_behind_a_tool_refuses_only_if_that_is_declared() -> None:
@@ -249,7 +255,7 @@ def test_a_server_behind_a_tool_refuses_only_if_that_is_declared() -> None:
 
     undeclared = judge(error, forwards=True)
 
-    assert type(undeclared) is ToolUnavailable
+    assert type(undeclared) is ClassifiedFault
     assert str(undeclared).endswith("declare refusals=(ToolException,)")
     assert type(judge(error, forwards=True, refusals=(ToolException,))) is ToolRefused
 
