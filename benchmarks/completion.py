@@ -27,6 +27,9 @@ from countermand.testing.servers import temporal_local
 
 COLUMNS = ("completed", "exactly once", "duplicated", "half-done", "needs a person", "false report")
 
+_LONGEST_START = 180
+"""Seconds."""
+
 
 def judge(order: Order, ending: Ending, provider: Provider) -> Counter[str]:
     """Count an order in each column that applies to it."""
@@ -58,9 +61,11 @@ async def run_contender(contender: Contender, settings: Settings, folder: Path, 
 
         # The first process has only the orders that it is killed in, since a kill is a fault of every running order.
         victim = await asyncio.create_subprocess_exec(*program, *arguments, "victim", env=environment)
-        await asyncio.to_thread(provider.all_held.wait)
+        are_all_held = await asyncio.to_thread(provider.all_held.wait, _LONGEST_START)
         victim.send_signal(signal.SIGKILL)
         await victim.wait()
+        if not are_all_held:
+            sys.exit(f"the orders of {contender.name} have not reached their kill in time: use an idle machine")
 
         survivor = await asyncio.create_subprocess_exec(*program, *arguments, "survivor", env=environment)
         if await survivor.wait():

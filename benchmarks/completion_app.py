@@ -133,7 +133,7 @@ def plain_tools(api: Api) -> list[Any]:
     return [with_key, tool("with_probe")(add), with_read, tool("with_nothing")(add)]
 
 
-def declared_tools(api: Api) -> list[Any]:  # noqa: C901 - four tools
+def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four tools
     async def remove(item: str) -> None:
         await api.send("DELETE", item)
 
@@ -164,7 +164,8 @@ def declared_tools(api: Api) -> list[Any]:  # noqa: C901 - four tools
         existing = await api.send("GET", item) if step.attempt > 1 else []
         return await api.send("POST", item, [part for part in PARTS if part not in existing])
 
-    @restorable(read=read, write=write)
+    # The contenders share their Temporal namespace, and so their locks.
+    @restorable(read=read, write=write, locks=contender + ":{item}")
     async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
         """Update an item."""
         return await api.send("PUT", item)
@@ -200,7 +201,7 @@ async def run(contender: Contender, url: str, rounds: int, threads: str, *, is_v
     if is_victim:
         orders = [order for order in orders if order.fault in KILLS]
     api = Api(url, orders if is_victim else [order for order in orders if order.fault not in KILLS])
-    tools = declared_tools(api) if contender.is_wrapped else plain_tools(api)
+    tools = declared_tools(api, contender.name) if contender.is_wrapped else plain_tools(api)
     middleware: list[Any] = []
     if contender.retries:
         middleware.append(ModelRetryMiddleware(max_retries=_RETRIES, on_failure="error"))

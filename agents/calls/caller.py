@@ -58,6 +58,13 @@ class Job(Generic[T]):
     started: Future[None] = field(default_factory=Future[None])
     threads: Executor | None = None
     is_concurrent: bool = False
+    _tasks: list[asyncio.Task[Any]] = field(default_factory=list[asyncio.Task[Any]])
+
+    def interrupt(self) -> None:
+        """Cancel the job's async function if that is running, from any thread. A blocking one can't be stopped."""
+        for task in self._tasks:
+            with suppress(RuntimeError):  # Its loop is closed.
+                task.get_loop().call_soon_threadsafe(task.cancel)
 
     def do(self) -> None:
         """Run the job in this thread, and set its outcome, unless the job was withdrawn."""
@@ -71,6 +78,7 @@ class Job(Generic[T]):
             # The thread reports the outcome itself, also if this loop is gone by then.
             await asyncio.get_running_loop().run_in_executor(self.threads, copy_context().run, self.do)
         elif self.outcome.set_running_or_notify_cancel():
+            self._tasks.extend(filter(None, [asyncio.current_task()]))
             with self._running():
                 self.outcome.set_result(await self.arun())
 

@@ -148,7 +148,7 @@ class Handoff:
             attempt = replace(attempt, is_concurrent=True)
         self._attempts.append(attempt)
         self._caller.offer(attempt)
-        return await await_call(attempt.outcome, attempt.started)
+        return await await_call(attempt.outcome, attempt.started, attempt.interrupt)
 
 
 class ToolActivities:

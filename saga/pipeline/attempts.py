@@ -241,8 +241,10 @@ async def call_in_thread(function: Callable[[], T]) -> T:
     return await await_call(outcome, started)
 
 
-async def await_call(outcome: Future[T], started: Future[None]) -> T:
+async def await_call(outcome: Future[T], started: Future[None], interrupt: Callable[[], None] | None = None) -> T:
     """Wait for the code of a tool's call, which runs elsewhere. Its time limit counts from when it has ``started``.
+
+    At that limit, ``interrupt`` is called to stop the code. Any other cancel lets it finish with a result.
 
     Raises:
         NotCalled: The code was withdrawn before it started; ``NotStarted`` if its allowance was used up.
@@ -258,7 +260,7 @@ async def await_call(outcome: Future[T], started: Future[None]) -> T:
             raise
 
     try:
-        return await _outcome_of(outcome)
+        return await _outcome_of(outcome, interrupt)
     except asyncio.CancelledError:
         if outcome.cancelled():
             raise NotCalled(CALLER_LEFT) from None
@@ -283,7 +285,7 @@ async def _await_start(outcome: Future[T], started: Future[None]) -> None:
     running.timeout.reschedule(asyncio.get_running_loop().time() + running.limit)
 
 
-async def _outcome_of(work: Future[T]) -> T:
+async def _outcome_of(work: Future[T], interrupt: Callable[[], None] | None = None) -> T:
     """Wait for work in another thread, and return its result.
 
     A cancel withdraws work that has not started. Work that has started can't be stopped. An attempt that is followed
@@ -297,6 +299,9 @@ async def _outcome_of(work: Future[T]) -> T:
             was_withdrawn = work.cancel()
             if was_withdrawn or not _is_followed.get():
                 raise
+            running = _running.get()
+            if interrupt is not None and running is not None and running.timeout.expired():
+                interrupt()
     if work.cancelled():
         raise asyncio.CancelledError
     return work.result()

@@ -265,6 +265,23 @@ async def test_a_retry_overtakes_an_attempt_that_hangs(sagas: Countermand) -> No
     assert (result.report.state, keys) == (SagaState.COMMITTED, [keys[0]] * 2)
 
 
+async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Countermand) -> None:
+    tickets: list[str] = []
+    execution = Execution(timeout=timedelta(seconds=0.5))
+
+    @compensable(undo=tickets.clear, probe=lambda: bool(tickets), guarantees=WINDOW, execution=execution)
+    async def file_ticket(what: str, call: StepContext) -> str:
+        """File a ticket."""
+        if call.attempt == 1:
+            await asyncio.Event().wait()
+        tickets.append(what)
+        return what
+
+    result = await sagas.wrap(agent_with(file_ticket, "printer")).ainvoke(GO)
+
+    assert (result.report.state, tickets) == (SagaState.COMMITTED, ["printer"])
+
+
 async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["b"] = ["request lost"]
     agent = sagas.wrap(agent_with(api.tool("probe", Guarantees(late_calls_within=timedelta(seconds=25))), "a", "b"))
