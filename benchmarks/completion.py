@@ -2,7 +2,7 @@
 
 Each order makes three writes at a real HTTP server, whose state is the judge. One write meets one of the faults of the
 LIMBO benchmark, or a refused connection, HTTP 429, a lagging read, a killed process or an outage of the model. All
-delays are real, and no tool declares ``late_calls_within``, so a run takes about twelve minutes, mostly waiting.
+delays are real, and no tool declares ``late_calls_within``, so a run takes about ten minutes, mostly waiting.
 
 Every contender runs the same agent in a process of its own, with a checkpointer, and resumes its orders after the kill.
 Plain LangGraph sends each tool call's id as its key. Countermand's agent has the retry middleware too.
@@ -109,8 +109,8 @@ def table(results: dict[str, dict[str, Counter[str]]]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, epilog="Example: python benchmarks/completion.py --rounds 1")
-    parser.add_argument("--rounds", type=int, default=2, help="how often each fault strikes each write of each tool")
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Example: python benchmarks/completion.py --rounds 2")
+    parser.add_argument("--rounds", type=int, default=1, help="how often each fault strikes each write of each tool")
     parser.add_argument("--json", action="store_true", help="print the counts as JSON")
     options = parser.parse_args()
     print(f"{len(orders_of(options.rounds))} orders for each of {len(CONTENDERS)} contenders", file=sys.stderr)

@@ -23,7 +23,17 @@ from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from typing_extensions import override
 
-from countermand import Countermand, Probed, SagaRolledBack, SagaState, StepContext, compensable, restorable
+from countermand import (
+    Countermand,
+    Probed,
+    SagaRolledBack,
+    SagaState,
+    StepContext,
+    compensable,
+    restorable,
+)
+from countermand.operations import settled
+from countermand.saga.model.errors import TemporalUnreachable
 from countermand.settings import Settings
 from countermand.testing import OfflineModel
 from countermand.tools import ProbeAnswer
@@ -186,10 +196,12 @@ async def ending_of(agent: Any, sagas: Countermand | None, order: Order, *, resu
         await agent.ainvoke(request, {"configurable": {"thread_id": order.id}}, durability="sync")
     except SagaRolledBack as rolled_back:
         report = rolled_back.report
-        while sagas and report.state is SagaState.COMPENSATING:
-            await asyncio.sleep(20)
-            report = await sagas.areport(report.id)
+        if sagas is not None:
+            report = await settled(await sagas.client(), report)
         return "compensated" if report.state is SagaState.COMPENSATED else "needs_attention"
+    except TemporalUnreachable as error:
+        print(f"{order.id}: {error}", file=sys.stderr)
+        return "raised"
     except (httpx.HTTPError, Overloaded):
         return "raised"
     return "committed"

@@ -246,7 +246,10 @@ class ForwardRecovery:
 
     def _may_recover_from(self, fault: _Fault) -> bool:
         """Whether waiting can resolve a fault."""
-        if not self._has_attempts_left or self._unrecognized_errors >= MIN_ATTEMPTS:
+        if not self._has_attempts_left:
+            # No undo could make up for an irreversible call that lands late, so its probe still looks for it.
+            return self._step.irreversible and self._step.stray_attempt and self._tool.probe is not None
+        if self._unrecognized_errors >= MIN_ATTEMPTS:
             return False
         if fault.kind is FaultKind.PERMANENT:
             # With a key, a retry is harmless and quick. It may succeed after all, as with a refreshed token.
@@ -264,13 +267,13 @@ class ForwardRecovery:
         probed = await self._probe()
         if probed.answer is ProbeAnswer.LANDED or probed.pending is not None or self._is_interrupted:
             return _Action.STOP
-        if self._tool.repeatable:
+        if self._tool.repeatable and self._has_attempts_left:
             # A key can expire, and some providers answer a repeated one with an error. So the probe has to answer.
             return _Action.WAIT if step.probe_unavailable else _Action.RESEND
         return self._decide_without_key(probed, asked_at)
 
     def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _Action:
-        """Decide on a call that its probe has not found, and that would have a second effect if it had landed."""
+        """Decide on a call that its probe has not found, and that can't simply be resent with its key."""
         step = self._step
         if step.probe_unavailable or probed.too_early:
             return _Action.WAIT
@@ -280,7 +283,7 @@ class ForwardRecovery:
         is_window_over = asked_at >= self._may_land_until
         if is_window_over and probed.answer is ProbeAnswer.NOT_LANDED:
             step.stray_attempt = False
-        if self._tool.may_resend_after_probe:
+        if self._tool.may_resend_after_probe and self._has_attempts_left:
             return _Action.RESEND if asked_at >= self._resend_from else _Action.WAIT
         return _Action.STOP if is_window_over else _Action.WAIT
 

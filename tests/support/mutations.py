@@ -194,7 +194,7 @@ ALL = {
         Change(_RECOVERY, "if asked_at >= self._resend_from else", "if True else")
     ),
     "simulation that never resends without a key": Mutation(
-        _SIMULATION, (Change(_RECOVERY, "if self._tool.may_resend_after_probe:", "if False:"),), "a needless rollback"
+        _SIMULATION, (Change(_RECOVERY, "if self._tool.may_resend_after_probe", "if False"),), "a needless rollback"
     ),
     "simulation that undoes past a failing undo": _simulated(
         Change(

@@ -69,7 +69,8 @@ async def test_an_order_commits_with_all_its_effects(commands: Commands, embedde
 async def test_after_a_provider_failure_all_steps_are_undone_in_reverse_order(
     commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
-    broken = await commands.run("world", "fault", "add", "--operation", "dns.register", "--kind", "http_503")
+    down_for_an_hour = ("--operation", "dns.register", "--kind", "http_503", "--retry-after", "3600")
+    broken = await commands.run("world", "fault", "add", *down_for_an_hour)
 
     ran = await order(commands)
 

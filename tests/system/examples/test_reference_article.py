@@ -13,10 +13,12 @@ from temporalio.client import Client, WorkflowExecutionStatus, WorkflowHandle
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer, Worker
 
+from countermand import SagaReport
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import SagaOptions
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import JsonObject
+from countermand.testing import until
 from examples import reference_article
 from examples.reference_article import (
     AgentTransactionSagaWorkflow,
@@ -105,10 +107,14 @@ async def test_when_dns_never_responds_everything_is_undone(place_order: PlaceOr
 async def test_a_cancelled_order_is_rolled_back_and_returns_a_result(
     place_order: PlaceOrder, world: WorldUnderTest
 ) -> None:
-    slow = await world.fault("dns.register", "http_503", effect="after")
+    await world.fault("dns.register", "http_503", effect="after", retry_after_s=25)
     order = await place_order()
-    while not await world.fired(slow):
-        pass
+
+    async def waits_for_dns() -> bool:
+        return bool((await order.query("countermand.status", result_type=SagaReport)).pending)
+
+    # The time-skipping server fails a workflow task that cancels an activity at the moment when that ends.
+    await until(waits_for_dns)
     await order.cancel()
 
     assert (await order.result())["status"] == "rolled_back"

@@ -1,6 +1,8 @@
 """The real clients of model providers, over HTTP against a local server that speaks their protocols."""
 
 from collections.abc import AsyncGenerator
+from dataclasses import replace
+from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
 
@@ -148,7 +150,8 @@ async def test_a_silent_provider_times_out_and_is_retried(
     provider.may_finish.clear()
     # A graph keeps its clients, with the timeout that they were created with.
     graph = one_agent("quote_order")
-    result = await (await saga_env.start_turn(TEXT, model=model_at(kind, provider), graph=graph)).result()
+    impatient = replace(saga_env, recovery_timeout=timedelta())
+    result = await (await impatient.start_turn(TEXT, model=model_at(kind, provider), graph=graph)).result()
 
     # Ollama's client repeats no request itself.
     assert len(provider.requests) == (2 if kind == "ollama" else 6)

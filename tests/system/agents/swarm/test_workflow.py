@@ -5,6 +5,7 @@ import uuid
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from datetime import timedelta
 
 import pytest
 from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput, SignalWorkflowInput
@@ -148,7 +149,9 @@ async def test_a_batch_with_faults_matches_the_ledger(saga_env: DemoEnv, full: b
     for seed, (operation, kind, how) in enumerate(every, start=1664):
         how.update({"probability": 0.1, "seed": seed} if full else {"times": 1})
         await world.fault(operation, kind, **how)  # pyright: ignore[reportArgumentType]
-    swarm = batch(saga_env, orders(2_000 if full else 8), model="stub", concurrency=8 if full else 4, lines_per_run=5)
+    # The world repeats a 500 for as long as it remembers its key, so such a line waits until its deadline.
+    env = replace(saga_env, recovery_timeout=timedelta(seconds=3))
+    swarm = batch(env, orders(2_000 if full else 8), model="stub", concurrency=8 if full else 4, lines_per_run=5)
     await swarm.start()
     status, ended = await swarm.watch_to_end()
     assert all(one.fired for one in await world.faults() if one.operation != "payments.refund")

@@ -132,7 +132,7 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
 
     post = bank.tools["post"]
     bank.tools = Toolset(replace(post, execution=replace(post.execution, independent_undo=True)), send_statement)
-    options = SagaOptions(visibility=False, heal_for=timedelta(minutes=20))
+    options = SagaOptions(visibility=False, heal_for=timedelta(minutes=20), recovery_timeout=timedelta())
     plan = Plan(steps=(TRANSFER[0], PlannedStep(tool="send_statement")), options=options)
     async with skipping(bank) as (env, server):
         report = await env.client.execute_workflow(PlannedSaga.run, plan, id="pivot", task_queue=env.task_queue)
