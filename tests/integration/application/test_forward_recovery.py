@@ -1,5 +1,5 @@
-# LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A transient fault ends in a completed order, with each effect once. A real HTTP server is the judge."""
 
 import asyncio
@@ -60,6 +60,12 @@ def agent_with(tool: Any, *names: str, **options: Any) -> Any:
     return create_agent(Scripted(script=[f"{tool.name}:{name}" for name in names]), [tool], **options)
 
 
+async def current(sagas: Countermand, report: SagaReport) -> SagaReport:
+    found = await sagas.areport(report.id)
+    assert found is not None
+    return found
+
+
 def state_after(sagas: Countermand, graph: Any) -> SagaState:
     """Run a graph, and return its saga's state once any watch for late requests has ended."""
 
@@ -75,7 +81,9 @@ def state_after(sagas: Countermand, graph: Any) -> SagaState:
 @pytest.mark.smoke
 def test_each_kind_of_tool_completes_through_each_transient_fault(sagas: Countermand, api: FlakyApi) -> None:
     tools = {kind: api.tool(kind) for kind in KINDS}
-    names = {f"{kind}-{number}": (kind, fault) for kind, (number, fault) in product(KINDS, enumerate(TRANSIENT))}
+    names: dict[str, tuple[str, RequestFault]] = {
+        f"{kind}-{number}": (kind, fault) for kind, (number, fault) in product(KINDS, enumerate(TRANSIENT))
+    }
     for name, (_, fault) in names.items():
         api.faults[name] = [fault]
 
@@ -317,11 +325,11 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
     )
 
     async def needs_attention() -> bool:
-        return (await sagas.areport(report.id)).state is SagaState.NEEDS_ATTENTION
+        return (await current(sagas, report)).state is SagaState.NEEDS_ATTENTION
 
     assert report.state is SagaState.COMMITTED
     await until(needs_attention)
-    assert [(each.step_no, each.tool) for each in (await sagas.areport(report.id)).residuals] == [(2, "open_ticket")]
+    assert [(each.step_no, each.tool) for each in (await current(sagas, report)).residuals] == [(2, "open_ticket")]
 
 
 async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:
@@ -343,7 +351,7 @@ async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported
         await late.result()
 
     assert [report.state for report in reports] == ["committed", "committed"]
-    assert [(await sagas.areport(report.id)).state for report in reports] == ["committed", "needs_attention"]
+    assert [(await current(sagas, report)).state for report in reports] == ["committed", "needs_attention"]
 
 
 def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: Countermand) -> None:
@@ -370,9 +378,9 @@ def test_a_late_mail_needs_no_person(impatient: Countermand, api: FlakyApi, faul
     api.faults["mail"] = [fault]
     mail = api.tool("mail", Guarantees(late_calls_within=timedelta(seconds=3 * SHORT_DEADLINE)))
     model = Scripted(script=["key:a", "mail:mail", "key:b"])
-    agent = impatient.wrap(create_agent(model, [api.tool("key"), mail], checkpointer=InMemorySaver()))
+    agent: Any = impatient.wrap(create_agent(model, [api.tool("key"), mail], checkpointer=InMemorySaver()))
 
-    result = agent.invoke(GO, THREAD)
+    result: Any = agent.invoke(GO, THREAD)
     assert result["__interrupt__"][0].value["pending"]["tool"] == "mail"
     while "__interrupt__" in result:
         assert result.report.state is SagaState.OPEN

@@ -83,7 +83,7 @@ class FlakyApi(ThreadingHTTPServer):
         body = {"name": name, "value": value, "key": key}
         return self.client.post(f"http://127.0.0.1:{port}", json=body).raise_for_status().text
 
-    def tool(self, kind: str, guarantees: Guarantees = WINDOW, **options: Any) -> Any:
+    def tool(self, kind: str, guarantees: Guarantees = WINDOW, **options: Any) -> Any:  # noqa: C901 - five kinds
         """A tool named after its kind, which makes ``what`` new. Each test gets functions of its own."""
 
         def undo(what: str) -> None:
@@ -103,17 +103,24 @@ class FlakyApi(ThreadingHTTPServer):
         def undo_by_key(what: str, call_key: str) -> None:
             self.post(what, "old", f"undo {call_key}")
 
+        def read(what: str) -> dict[str, str]:
+            return {"state": self.get(what)}
+
+        def restore(what: str, value: dict[str, str]) -> None:
+            self.post(what, value["state"])
+
         write.__name__ = write_with_key.__name__ = kind
         match kind:
             case "key":
                 keyed = Guarantees(idempotent=True, late_calls_within=guarantees.late_calls_within)
                 return compensable(undo=undo_by_key, guarantees=keyed, **options)(write_with_key)
             case "probe":
-                return compensable(undo=undo, guarantees=guarantees, **{"probe": probe, **options})(write)
+                options.setdefault("probe", probe)
+                return compensable(undo=undo, guarantees=guarantees, **options)(write)
             case "read":
                 return restorable(
-                    read=lambda what: {"state": self.get(what)},
-                    write=lambda what, value: self.post(what, value["state"]),
+                    read=read,
+                    write=restore,
                     sets=lambda: {"state": "new"},
                     guarantees=guarantees,
                     **options,

@@ -11,7 +11,8 @@ import httpx
 import pytest
 import requests
 from botocore.exceptions import ClientError
-from requests.adapters import HTTPAdapter, Retry
+from requests.adapters import HTTPAdapter
+from urllib3.util.retry import Retry
 
 from countermand import Guarantees, ToolRefused
 from countermand.saga.model.errors import FaultKind
