@@ -275,6 +275,8 @@ class ForwardRecovery:
     def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _Action:
         """Decide on a call that its probe has not found, and that can't simply be resent with its key."""
         step = self._step
+        if step.probe_unavailable and not self._has_attempts_left:
+            return _Action.STOP
         if step.probe_unavailable or probed.too_early:
             return _Action.WAIT
         if probed.answer is ProbeAnswer.UNKNOWN or probed.failure:

@@ -15,6 +15,7 @@ arrive. A *check* repeats the undo of any other call that got no answer, for the
 """
 
 from contextlib import suppress
+from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
@@ -27,10 +28,11 @@ from countermand.saga.execution.resets import first_reached_after_reset, orphane
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
-from countermand.saga.model.activity_inputs import RESERVE_LIMIT
+from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.types import Effect, Outcome
+from countermand.saga.model.retries import SHORT_WAIT
+from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
 
 _FORBID_COMMIT = {CauseKind.BUG, CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
 """A saga that has stopped for one of these causes never counts as committed, even if all its steps are done.
@@ -93,10 +95,21 @@ async def _find_outcomes(ledger: Ledger) -> list[Step]:
         # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
         if step.partly_done or step.watched_since or step.tool.probe is None:
             continue
-        record_probe(step, await call_probe(step), unanswered_since=workflow.now())
+        began = workflow.now()
+        record_probe(step, await _probe_while_it_may_lag(step), unanswered_since=began)
         # If the probe says that the call is pending, the rollback does not wait for it.
         step.wait = None
     return orphans
+
+
+async def _probe_while_it_may_lag(step: Step) -> ProbeOutput:
+    """Probe an irreversible call for a few seconds, since no undo could remove an effect that shows a moment later."""
+    until = workflow.now() + min(step.tool.lag_window, SHORT_WAIT)
+    probed = await call_probe(step)
+    while probed.answer is not ProbeAnswer.LANDED and step.call.reference is None and workflow.now() < until:
+        await workflow.sleep(min(timedelta(seconds=1), until - workflow.now()))
+        probed = await call_probe(step)
+    return probed
 
 
 async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:

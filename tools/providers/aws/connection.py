@@ -159,7 +159,7 @@ async def _send_in_thread(operation: str, send: Callable[[], object]) -> object:
 
 @lru_cache(maxsize=16)
 def _client(account: AwsAccount, service: str) -> BaseClient:
-    # boto3 must not retry. Temporal does, after asking whether an earlier attempt landed.
+    # boto3 must not retry. The saga does, after asking whether an earlier attempt landed.
     config = Config(retries={"total_max_attempts": 1}, connect_timeout=3, read_timeout=6)
     secret = account.secret_access_key
     session = boto3.Session(

@@ -134,7 +134,7 @@ def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> st
     return stripe.StripeClient(
         api_key,
         base_addresses={"api": api_base},
-        # The SDK must not retry. Temporal does, after asking whether an earlier attempt landed.
+        # The SDK must not retry. The saga does, after asking whether an earlier attempt landed.
         max_network_retries=0,
         http_client=stripe.HTTPXClient(timeout=RESPONSE_TIMEOUT.total_seconds()),
     )
