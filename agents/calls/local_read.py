@@ -42,7 +42,7 @@ def note_possible_effect() -> None:
 
 
 @dataclass
-class _Retries:
+class _ReadRetries:
     """Counts the failed attempts at a read, and decides whether another follows."""
 
     recovery_timeout: timedelta
@@ -120,7 +120,7 @@ class LocalRead:
         request = AttemptRequest(self._tool, Operation.CALL, self._tool.execution.timeout)
         # The options of a served run are its saga's, since a batch's line has a later deadline.
         options = self._transaction.remote.start.options if self._transaction.served else engine.options
-        retries = _Retries(options.recovery_time, self._tool.execution.max_attempts or options.max_attempts)
+        retries = _ReadRetries(options.recovery_time, self._tool.execution.max_attempts or options.max_attempts)
         await engine.prepare_rate_limit(self._tool)
 
         while True:

@@ -69,7 +69,7 @@ _CALLER_WAITS = timedelta(seconds=10)
 
 
 @dataclass(frozen=True)
-class _Timeouts:
+class _AttemptTimeouts:
     """How patiently Temporal waits for the process of an attempt.
 
     Attributes:
@@ -106,18 +106,18 @@ async def call_forward(step: Step, *, can_retry: bool, expects_takeover: bool, h
     return output
 
 
-def _timeouts_of(step: Step, *, can_retry: bool, expects_takeover: bool) -> _Timeouts:
+def _timeouts_of(step: Step, *, can_retry: bool, expects_takeover: bool) -> _AttemptTimeouts:
     """Give a silent process up quickly only if another process can repeat the call."""
     has_other_process = step.call.queue is None or step.adoptable
     if expects_takeover and has_other_process:
-        return _Timeouts(heartbeat=HEARTBEAT_TIMEOUT, pickup=_LEAST_PATIENCE)
+        return _AttemptTimeouts(heartbeat=HEARTBEAT_TIMEOUT, pickup=_LEAST_PATIENCE)
 
     # A process may be silent for a while and yet alive: a tool that holds the GIL holds up its heartbeats too.
     patience = max(_LEAST_PATIENCE, step.lease)
     if can_retry and has_other_process:
         patience = max(patience, SLOW_HEARTBEAT_TIMEOUT)
     # An attempt that was not taken is harmless, and is sent again.
-    return _Timeouts(heartbeat=patience, pickup=_LEAST_PATIENCE)
+    return _AttemptTimeouts(heartbeat=patience, pickup=_LEAST_PATIENCE)
 
 
 def _is_abandoned(step: Step) -> bool:
@@ -125,7 +125,7 @@ def _is_abandoned(step: Step) -> bool:
     return step.stopped or step.withdrawn or step.orphaned or workflow.cancellation_reason() is not None
 
 
-async def _send_again_if_lost(step: Step, unanswered: ActivityError, timeouts: _Timeouts) -> StepOutput:
+async def _send_again_if_lost(step: Step, unanswered: ActivityError, timeouts: _AttemptTimeouts) -> StepOutput:
     """Make a call that is not safe to repeat, if its process confirms that it has never received the call.
 
     Under load, Temporal may record that a worker has taken a task, and then fail to deliver it.
@@ -145,7 +145,7 @@ async def _send_again_if_lost(step: Step, unanswered: ActivityError, timeouts: _
 
 
 async def _run_forward(
-    step: Step, timeouts: _Timeouts, *, if_lost: bool = False, has_rate_slot: bool = False
+    step: Step, timeouts: _AttemptTimeouts, *, if_lost: bool = False, has_rate_slot: bool = False
 ) -> StepOutput:
     """Run one activity of a call. With ``if_lost``, its process makes the call only if it missed the previous one."""
     given = StepInput(

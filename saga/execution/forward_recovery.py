@@ -51,7 +51,7 @@ _QUICK_TAKEOVERS = 2
 
 
 @dataclass(frozen=True)
-class _Fault:
+class _AttemptFault:
     """Why an attempt has no result.
 
     Attributes:
@@ -73,10 +73,10 @@ class _Fault:
     not_called: bool = False
 
 
-_MADE_BEFORE_RESET = _Fault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, "it was sent before its workflow was reset")
+_MADE_BEFORE_RESET = _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, "it was sent before its workflow was reset")
 
 
-class _Action(Enum):
+class _RecoveryAction(Enum):
     """What a round of the recovery has decided."""
 
     RESEND = auto()
@@ -130,7 +130,7 @@ class ForwardRecovery:
 
     # One attempt.
 
-    async def _attempt(self) -> _Fault | None:
+    async def _attempt(self) -> _AttemptFault | None:
         """Make an attempt. Returns its fault; or None once its answer is recorded in the step."""
         step = self._step
         self._attempts += 1
@@ -148,7 +148,7 @@ class ForwardRecovery:
         if failure is None or not (failure.busy or failure.rate_slot_in):
             _record_answer(step, output)
             return None
-        return _Fault(
+        return _AttemptFault(
             FaultKind.REJECTED,
             CauseKind.UNAVAILABLE,
             failure.message,
@@ -176,31 +176,31 @@ class ForwardRecovery:
             # After an outage, the calls whose slots have passed must not all be sent at once.
             has_slot = workflow.now() - slot < SHORT_WAIT
 
-    def _fault_of(self, error: ActivityError, *, was_adopted: bool) -> _Fault:
+    def _fault_of(self, error: ActivityError, *, was_adopted: bool) -> _AttemptFault:
         """Describe an attempt whose activity has failed."""
         step = self._step
         reason = error.cause
         if was_not_taken(error):
             message = "not run, because its process did not take the call"
-            return _Fault(FaultKind.REJECTED, CauseKind.REFUSED, message, had_no_effect=True)
+            return _AttemptFault(FaultKind.REJECTED, CauseKind.REFUSED, message, had_no_effect=True)
         if isinstance(reason, CancelledError):
             # An adoption cancels the activity that is on the lost process's queue.
             kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
-            return _Fault(kind, CauseKind.CANCELLED, "cancelled while it ran")
+            return _AttemptFault(kind, CauseKind.CANCELLED, "cancelled while it ran")
         if not isinstance(reason, ApplicationError):
-            return _Fault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error))
+            return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error))
 
         if reason.type == REFUSED:
             return self._refusal(reason, has_next_caller=was_adopted or step.orphaned)
         is_from_tool = reason.type == UNAVAILABLE
-        return _Fault(
+        return _AttemptFault(
             fault_kind_of(error),
             CauseKind.UNAVAILABLE if is_from_tool else CauseKind.UNKNOWN,
             reason.message if is_from_tool else str(reason),
             retry_after=reason.next_retry_delay,
         )
 
-    def _refusal(self, reason: ApplicationError, *, has_next_caller: bool) -> _Fault:
+    def _refusal(self, reason: ApplicationError, *, has_next_caller: bool) -> _AttemptFault:
         """Describe a refused attempt. That is the call's outcome only if no earlier attempt can take effect."""
         not_called = NOT_CALLED in reason.details
         if not_called:
@@ -209,9 +209,9 @@ class ForwardRecovery:
         else:
             # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
             kind = FaultKind.UNRECOGNIZED if self._step.stray_attempt else FaultKind.PERMANENT
-        return _Fault(kind, CauseKind.REFUSED, reason.message, had_no_effect=True, not_called=not_called)
+        return _AttemptFault(kind, CauseKind.REFUSED, reason.message, had_no_effect=True, not_called=not_called)
 
-    def _note(self, fault: _Fault) -> None:
+    def _note(self, fault: _AttemptFault) -> None:
         """Start the deadline at the first fault, and work out for how long this one may hide an effect."""
         now = workflow.now()
         self._began = self._began or now
@@ -230,7 +230,7 @@ class ForwardRecovery:
 
     # Between two attempts.
 
-    async def _recover(self, fault: _Fault) -> bool:
+    async def _recover(self, fault: _AttemptFault) -> bool:
         """Wait and probe. Returns True if the call is to be sent again, and False if it is found or given up."""
         if not self._may_recover_from(fault):
             return False
@@ -238,13 +238,13 @@ class ForwardRecovery:
         while await self._pause(retry_after):
             retry_after = None
             action = await self._decide()
-            if action is _Action.RESEND:
+            if action is _RecoveryAction.RESEND:
                 return await self._has_caller()
-            if action is _Action.STOP:
+            if action is _RecoveryAction.STOP:
                 break
         return False
 
-    def _may_recover_from(self, fault: _Fault) -> bool:
+    def _may_recover_from(self, fault: _AttemptFault) -> bool:
         """Whether waiting can resolve a fault."""
         if not self._has_attempts_left:
             # No undo could make up for an irreversible call that lands late, so its probe still looks for it.
@@ -257,37 +257,37 @@ class ForwardRecovery:
             return self._tool.repeatable and is_error_of_tool and not fault.not_called
         return self._tool.repeatable or self._tool.probe is not None or not self._step.stray_attempt
 
-    async def _decide(self) -> _Action:
+    async def _decide(self) -> _RecoveryAction:
         """Apply the table at the top of this module."""
         step = self._step
         if not step.stray_attempt or self._tool.probe is None:
-            return _Action.RESEND
+            return _RecoveryAction.RESEND
 
         asked_at = workflow.now()
         probed = await self._probe()
         if probed.answer is ProbeAnswer.LANDED or probed.pending is not None or self._is_interrupted:
-            return _Action.STOP
+            return _RecoveryAction.STOP
         if self._tool.repeatable and self._has_attempts_left:
             # A key can expire, and some providers answer a repeated one with an error. So the probe has to answer.
-            return _Action.WAIT if step.probe_unavailable else _Action.RESEND
+            return _RecoveryAction.WAIT if step.probe_unavailable else _RecoveryAction.RESEND
         return self._decide_without_key(probed, asked_at)
 
-    def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _Action:
+    def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _RecoveryAction:
         """Decide on a call that its probe has not found, and that can't simply be resent with its key."""
         step = self._step
         if step.probe_unavailable and not self._has_attempts_left:
-            return _Action.STOP
+            return _RecoveryAction.STOP
         if step.probe_unavailable or probed.too_early:
-            return _Action.WAIT
+            return _RecoveryAction.WAIT
         if probed.answer is ProbeAnswer.UNKNOWN or probed.failure:
-            return _Action.STOP
+            return _RecoveryAction.STOP
 
         is_window_over = asked_at >= self._may_land_until
         if is_window_over and probed.answer is ProbeAnswer.NOT_LANDED:
             step.stray_attempt = False
         if self._tool.may_resend_after_probe and self._has_attempts_left:
-            return _Action.RESEND if asked_at >= self._resend_from else _Action.WAIT
-        return _Action.STOP if is_window_over else _Action.WAIT
+            return _RecoveryAction.RESEND if asked_at >= self._resend_from else _RecoveryAction.WAIT
+        return _RecoveryAction.STOP if is_window_over else _RecoveryAction.WAIT
 
     async def _probe(self) -> ProbeOutput:
         self._probed = await call_probe(self._step, recovering=True)
@@ -436,7 +436,7 @@ class ForwardRecovery:
 
     # The end.
 
-    async def _conclude(self, fault: _Fault) -> None:
+    async def _conclude(self, fault: _AttemptFault) -> None:
         """Record the outcome of a call that gets no further attempt."""
         step = self._step
         if not step.stray_attempt:
@@ -477,7 +477,7 @@ def _record_answer(step: Step, output: StepOutput) -> None:
     step.stray_attempt = had_stray_attempt
 
 
-def _record_no_effect(step: Step, fault: _Fault) -> None:
+def _record_no_effect(step: Step, fault: _AttemptFault) -> None:
     """Record the failure of a call none of whose attempts has had an effect, or can still have one."""
     if fault.answer is not None:
         _record_answer(step, fault.answer)
