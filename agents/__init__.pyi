@@ -3,6 +3,7 @@ from countermand.agents.graphs.builtin_tools import run_script as run_script
 from countermand.agents.graphs.handoffs import SharedState as SharedState
 from countermand.agents.graphs.handoffs import handoff as handoff
 from countermand.agents.graphs.handoffs import next_agent as next_agent
+from countermand.agents.graphs.reminders import ReminderMiddleware as ReminderMiddleware
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware as LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext as TurnContext
 from countermand.agents.graphs.turn_middleware import TurnMiddleware as TurnMiddleware

@@ -32,6 +32,7 @@ from countermand.saga.model.errors import (
     ClassifiedFault,
     FaultKind,
     PartlyDone,
+    ReturnedRefusal,
     ToolDeclarationError,
     ToolError,
     ToolRefused,
@@ -67,11 +68,22 @@ from countermand.tools.functions import (
 )
 from countermand.tools.objects import Access
 from countermand.tools.options import with_options
-from countermand.tools.refusals import Refusals
+from countermand.tools.refusals import Refusals, ResultCheck, matches
 from countermand.tools.restoring import lock_of, with_restore
-from countermand.tools.results import Results, as_text, failure_in, finished, held_result, is_partial
+from countermand.tools.results import (
+    Results,
+    as_text,
+    failure_in,
+    fault_in,
+    finished,
+    held_result,
+    is_partial,
+    is_sentence,
+)
 
 _PATIENT_TIMEOUT = timedelta(minutes=5)
+
+_ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
 
 _NAMES_OF_STEP = {"call", CALL_KEY}
 """The values by which an undo can identify its call without that call's result."""
@@ -86,8 +98,6 @@ class Declaration:
 
     Attributes:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
-        returns_data: Whether every result shows a success, as that of a committed SQL transaction does. A row whose
-            ``status`` is "failed" is then no error.
         access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
             A ``compensable`` tool with ``read=`` has both.
         preview: For the SQL and file kits: shows what the undo of a committed call would do.
@@ -99,12 +109,12 @@ class Declaration:
     probe: Function | None = None
     guarantees: Guarantees | None = None
     cost: Cost | Literal["free"] | None = None
+    success: ResultCheck | None = None
     refusals: Refusals = field(default_factory=Refusals)
     interrupts_first: bool = False
-    alternatives: Collection[str] = ()
+    alternatives: Collection[str] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
-    returns_data: bool = False
     access: Access | None = None
     preview: Callable[[StepContext], Awaitable[Outlook]] | None = None
 
@@ -127,9 +137,27 @@ class Declaration:
             arguments: The call's arguments.
             results: Records the result of a call that is partly done.
         """
-        if self.refusals.include_result(finished(result)):
-            raise ToolRefused(as_text(content))
-        self._raise_if_looks_failed(result, content, arguments, results)
+        is_refusal = self.refusals.include_result(finished(result), has_success_check=self.success is not None)
+        failure = f"{as_text(content)!r:.120}" if is_refusal else self._failure_in(result, content, arguments)
+        if failure is None:
+            return
+
+        may_follow_effect = fault_in(content, arguments)
+        if is_refusal and not may_follow_effect:
+            raise ReturnedRefusal(as_text(content))
+        if is_partial(result) and self.undo_takes_result:
+            # Some items of a batch have succeeded, and the undo needs the result to know which.
+            raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
+        if may_follow_effect:
+            raise ClassifiedFault(f"it returned {failure}, a fault that may hide an effect", FaultKind.UNANSWERED)
+        raise ClassifiedFault(
+            f"it returned {failure}, which may hide an effect: {_ADVISE_REFUSAL}", FaultKind.UNRECOGNIZED
+        )
+
+    def is_ambiguous(self, content: object) -> bool:
+        """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
+        declares_nothing = self.success is None and self.refusals.errors is None
+        return declares_nothing and self.effect is not Effect.READ and is_sentence(content)
 
     @contextmanager
     def classifying_errors(self, results: Results) -> Generator[None]:
@@ -149,29 +177,14 @@ class Declaration:
                 log_for_saga(f"a tool has raised {type(error).__name__}: {as_one_line(error)}\n{frames.rstrip()}")
             raise meaning from error
 
-    def _raise_if_looks_failed(
-        self, result: object, content: object, arguments: Mapping[str, object], results: Results
-    ) -> None:
-        """Keep a result such as ``{"ok": False}`` from counting as a success. Its step's outcome is then unknown."""
+    def _failure_in(self, result: object, content: object, arguments: Mapping[str, object]) -> str | None:
+        """Quote a result that must not count as a success, such as ``{"ok": False}``; None for a success."""
         if self.effect is Effect.READ:
             # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
-            return
-        if self.returns_data or self.refusals.result_checks:
-            # A declaration that says which results are refusals replaces our guess at what an error looks like.
-            return
-
-        failure = failure_in(content, arguments)
-        if not failure:
-            return
-        if is_partial(result) and self.undo_takes_result:
-            # Some items of a batch have succeeded, and the undo needs the result to know which.
-            raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
-        # This is no refusal: the tool may have caught a timeout, after which its request still had an effect.
-        raise ClassifiedFault(
-            f"it returned {failure}, which may hide an effect: if such a result means that there is certainly none, "
-            "add a function that recognizes it to refusals",
-            FaultKind.UNRECOGNIZED,
-        )
+            return None
+        if self.success is None:
+            return failure_in(content, arguments)
+        return None if matches(self.success, result) else f"{as_text(content)!r:.120}"
 
     def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:
         """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
@@ -212,11 +225,11 @@ class Declaration:
 
 def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpec:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
-    _check_alternatives(bare, declared.alternatives)
+    _check_alternatives(bare, declared.alternatives or ())
     if inspect.iscoroutinefunction(declared.record):
         raise ToolDeclarationError(f"tool {bare.name!r}: record is async: pass a plain function of the result")
 
-    tool = replace(bare, restore=results.restore)
+    tool = replace(bare, restore=results.restore, returns_refusals=bool(declared.refusals.result_checks))
     undo = None
     if declared.undo is not None:
         undo = _Undo(bare, declared.undo, declared, results)

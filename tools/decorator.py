@@ -20,7 +20,7 @@ from countermand.tools.adapters.typed_functions import bare_spec_of
 from countermand.tools.declaration import Declaration, complete
 from countermand.tools.functions import Function
 from countermand.tools.objects import Access
-from countermand.tools.refusals import Refusals, ResultCheck
+from countermand.tools.refusals import Refusals, ResultCheck, success_check_of
 from countermand.tools.results import Results
 
 if TYPE_CHECKING:
@@ -38,16 +38,21 @@ class EffectOptions(ToolOptions, total=False):
         guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
             ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
+        success: Returns True for the result of a call that has had its effect. The outcome of any other result is
+            unknown, unless that is a refusal. Declare it if the tool returns its errors. Without it, every result is a
+            success unless it looks like an error, such as ``{"ok": False}``.
         refusals: What means "no effect", besides ``ToolRefused``: exception classes, and functions that take a result.
             An error of such a class is a refusal, unless it carries an HTTP status of 500 or more. A ``ToolException``
             is judged by its cause. One without a cause is presumed to be a refusal, unless it is from an MCP tool or
             ``refusals`` has no class, as in ``refusals=()``; an undo by key runs all the same. A result is a refusal if
-            a function returns True for it, and otherwise a success. Without any function, the outcome of a result that
-            looks like an error is unknown.
+            a function returns True for it, unless it quotes a timeout, a broken connection or a server error, or the
+            tool's probe finds a new effect.
         interrupts_first: The tool has no effect before its last ``interrupt()``. Without this, a call that interrupts
             its graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
-            replace it, such as ``["hotel"]``. By default only the same arguments do, or valid ones after invalid ones.
+            replace it, such as ``["hotel"]``; with ``()``, only the same arguments do. Without this option, a model's
+            first write of a run also replaces the refused calls of its tool that name the same ids, unless the tool
+            has a price or is irreversible.
 
     Example::
 
@@ -58,9 +63,10 @@ class EffectOptions(ToolOptions, total=False):
 
     guarantees: Guarantees | None
     cost: Cost | Literal["free"] | None
+    success: ResultCheck | None
     refusals: Collection[type[Exception] | ResultCheck] | None
     interrupts_first: bool
-    alternatives: Collection[str]
+    alternatives: Collection[str] | None
 
 
 _ONLY_FOR_EFFECTS = EffectOptions.__optional_keys__ - ToolOptions.__optional_keys__
@@ -75,9 +81,10 @@ def _declaration(effect: Effect, options: EffectOptions) -> Declaration:
         options=cast("ToolOptions", others),
         guarantees=options.get("guarantees"),
         cost=options.get("cost"),
+        success=success_check_of(options.get("success")),
         refusals=Refusals.of(options.get("refusals")),
         interrupts_first=options.get("interrupts_first", False),
-        alternatives=options.get("alternatives", ()),
+        alternatives=options.get("alternatives"),
     )
 
 
@@ -90,10 +97,6 @@ class Decorator:
     def with_preview(self, preview: Callable[[StepContext], Awaitable[Outlook]]) -> "Decorator":
         """For the SQL and file kits: a copy whose tools look at their committed calls with ``preview``."""
         return Decorator(replace(self._declared, preview=preview))
-
-    def returning_data(self) -> "Decorator":
-        """For the SQL kit: a copy whose tools have succeeded if they return, whatever their result says."""
-        return Decorator(replace(self._declared, returns_data=True))
 
     @overload
     def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...

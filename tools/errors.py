@@ -19,7 +19,8 @@ means "no effect" only if its type says so, or the tool's declaration does. Take
 - If AWS answers HTTP 500, the outcome is unknown: one class stands for every status, but a server error proves nothing.
 - If AWS does not answer, the outcome is unknown: ``ReadTimeoutError`` is not declared.
 
-No name of a class or a module, and no text, takes part in this decision.
+No name of a class or a module takes part in this decision. A text can only make an outcome unknown: a ``ToolException``
+that says "timed out" may stand for an error that the tool, or its MCP server, has caught.
 
 The decision is one of these errors:
 
@@ -45,6 +46,7 @@ from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     ClassifiedFault,
     CountermandError,
+    FaultKind,
     PartlyDone,
     PresumedRefusal,
     ToolError,
@@ -69,6 +71,7 @@ from countermand.saga.pipeline.faults import (
     status_of,
     was_never_sent,
 )
+from countermand.tools.results import fault_in
 
 # A tool may raise these after its effect too, so no message suggests declaring them. The first group means only these
 # very classes, since a provider's own errors derive from them. The second group includes subclasses.
@@ -139,7 +142,7 @@ class ErrorRules:
             # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was turned away.
             if not self.guarantees.idempotent and not is_of_read_request(error):
                 return _ADVISE_SINGLE_WRITE
-        elif kind := self._type_to_declare(raised, error):
+        elif kind := self.type_to_declare(raised):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
             return f"If {_full_name(kind)} always means that nothing happened, {change}"
         if self.guarantees.idempotent or self.has_probe:
@@ -185,7 +188,7 @@ class ErrorRules:
 
     def _is_declared(self, error: BaseException) -> bool:
         """Whether ``refusals`` covers an error. It never covers one that itself says that there may be an effect."""
-        if isinstance(error, ToolUnavailable | PartlyDone) or is_server_error(error):
+        if isinstance(error, ToolUnavailable | PartlyDone) or is_server_error(error) or self._quotes_fault(error):
             return False
         if has_retried(error) and not self.is_read:
             # The provider has refused only the last request. "Already exists" may be the work of the first.
@@ -199,7 +202,11 @@ class ErrorRules:
         if self._is_from_server(error):
             # A server reports every exception in this form, also one after the effect.
             return False
-        return not is_server_error(error) and not _is_rate_limit(error)
+        return not (is_server_error(error) or _is_rate_limit(error) or self._quotes_fault(error))
+
+    def _quotes_fault(self, error: BaseException) -> bool:
+        """Whether a ``ToolException`` has only the text of a timeout, a broken connection or a server error."""
+        return is_tool_exception(error) and cause_of(error, self.already_handled) is None and fault_in(str(error), {})
 
     def _is_from_server(self, error: BaseException) -> bool:
         """Whether a ``ToolException`` only passes on the answer of a server, such as an MCP server."""
@@ -229,11 +236,14 @@ class ErrorRules:
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
         message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised), self.saga_id)
         kind = classify(raised, self.already_handled, duration=self.duration)
+        if kind is FaultKind.UNRECOGNIZED and self._quotes_fault(error):
+            kind = FaultKind.UNANSWERED
         return ClassifiedFault(message, kind, retry_after=retry_after_of(raised, self.already_handled))
 
-    def _type_to_declare(self, raised: BaseException, error: BaseException) -> type[BaseException] | None:
+    def type_to_declare(self, raised: BaseException) -> type[BaseException] | None:
         """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""
-        if got_no_answer(raised, self.already_handled) or has_retried(error):
+        error = self._unwrap(raised)
+        if got_no_answer(raised, self.already_handled) or has_retried(error) or self._quotes_fault(error):
             return None
         if is_tool_exception(error):
             # For an MCP server's error, suggest ``ToolException`` itself: the adapter's own subclass is private.

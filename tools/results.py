@@ -2,7 +2,8 @@
 
 Many clients return their errors instead of raising them: ``{"ok": False}``, a response with status 500, "Error: ...".
 Taking such a value for a success would commit a saga without its effect, or count a failed undo as done. So
-``failure_in`` recognizes the common forms. It only guesses, so a match never means that a call had no effect.
+``failure_in`` recognizes the common forms, and ``fault_in`` those that quote a timeout, a broken connection or a server
+error. Both only guess, so a match never means that a call had no effect.
 """
 
 import json
@@ -22,7 +23,9 @@ from pydantic_core import to_json
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 from countermand.saga.model.types import JsonObject
+from countermand.saga.pipeline.faults import got_no_answer, is_server_error
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
 """In an undo: ``[result]`` with the very object that its call has returned, if this process has made the call.
@@ -45,6 +48,20 @@ _ERROR_TEXT = re.compile(
     re.IGNORECASE | re.VERBOSE,
 )
 """Matches text whose first word reports an error, such as "❌ Error: ..." or "**Failed** to ..."."""
+
+_FAULT_TEXT = re.compile(
+    r"""
+    time[sd]?[ -]?out(?!s?"\s*:) | deadline[ _]exceeded | took\ too\ long | no\ response
+    | connect(?:ion)?[ _]?(?:was\ |is\ )?(?:error|refused|reset|aborted|closed|fail|lost|broken|attempts|pool|dropped)
+    | (?:not|n't|failed\ to|unable\ to)\ (?:connect|reach)\b | (?:lost|closed|closed\ the)\ connection | disconnected
+    | broken\ pipe | network\ (?:error|is\ unreachable) | max\ retries | incomplete\ ?read | \bE(?:CONN\w+|PIPE|OF)\b
+    | server[ _]?error | internal[ _]error | bad\ gateway | (?:service|server)[ _]?unavailable
+    | (?:status|http|code)[^\w,]{1,4}5\d\d\b | error\W{1,4}5\d\d(?!\s*\w)
+    | "error":\s*"" | :\s*(?:"\})?$    # The text of asyncio's timeouts is empty, so nothing follows "Error:".
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches the words of common clients for a request that has got no answer, or a server error."""
 
 
 class Results:
@@ -122,6 +139,20 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
             return _error_field_in(returned, arguments)
 
 
+def fault_in(returned: object, arguments: Mapping[str, object]) -> bool:
+    """Guess whether an error that a tool has caught, and has returned as a value, may have followed its effect.
+
+    Args:
+        returned: The value, such as ``{"error": "timed out"}``, or the text of a ``ToolException``.
+        arguments: The call's arguments. Words that only echo them don't count.
+    """
+    if is_server_error(returned) or (isinstance(returned, BaseException) and got_no_answer(returned, None)):
+        return True
+    echoed = as_text(arguments).casefold()
+    text = as_text(returned)[:SEARCHED_CHARACTERS]
+    return any(not found[0].isalpha() or found[0].casefold() not in echoed for found in _FAULT_TEXT.finditer(text))
+
+
 def _text_of(returned: object) -> str:
     """The value if it is a text, or one block of text as MCP returns it; otherwise empty."""
     match returned:
@@ -142,6 +173,11 @@ def _error_field_in(returned: object, arguments: Mapping[str, object]) -> str | 
         if not echoes_argument:
             return f"{name}={value!r:.80}"
     return None
+
+
+def is_sentence(returned: object) -> bool:
+    """Whether a result is a text for a reader, and neither an id nor JSON. Such a text may just as well be an error."""
+    return isinstance(returned, str) and " " in returned.strip() and not returned.lstrip().startswith(("{", "["))
 
 
 def is_partial(returned: object) -> bool:

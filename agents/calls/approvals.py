@@ -36,7 +36,7 @@ REPEAT = "repeat"
 """The rule by which a call is refused, or needs an approval, because it may repeat an effect that was not undone."""
 
 
-ApprovalForm = Literal["structured", "text"]
+ApprovalForm = Literal["structured", "text", "inbox"]
 
 _ID_PREFIX = "a9940ba1ca11"
 """Tells the ids of approvals from those of the application's own interrupts, which are hashes."""

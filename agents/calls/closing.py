@@ -22,9 +22,10 @@ The coroutines run on the engine's loop.
 from dataclasses import replace
 
 from countermand.agents.calls.caller import Caller
-from countermand.agents.calls.entries import Entry, without_alternative
+from countermand.agents.calls.entries import Entry
 from countermand.agents.calls.memo import CallMemo
 from countermand.agents.calls.notices import notice_of
+from countermand.agents.calls.refusals import replacements_in, unresolved_refusals
 from countermand.agents.calls.repeats import FirstOutcome, report_of_run
 from countermand.agents.calls.transaction import Finished, Transaction, logger
 from countermand.saga.model.errors import CountermandError, SagaFailed, TemporalUnreachable, ToolRefused
@@ -183,7 +184,7 @@ async def _send_end(transaction: Transaction, cause: Cause | None, error: BaseEx
         if cause and _needs_notes_after_failure(transaction):
             await transaction.save()
         async with transaction.decisions.sending() as decisions:
-            ending = remote.end(cause, transaction.answer, decisions)
+            ending = remote.end(cause, transaction.answer, decisions, replacements_in(transaction.memo.entries))
             await transaction.showing_progress(ending, caller, is_delayed=lambda: cause is not None)
     except CountermandError as problem:
         if error is None or isinstance(error, Exception):
@@ -221,8 +222,8 @@ async def _describe_outcome(transaction: Transaction, report: SagaReport | None,
 
 
 def _log_missing_calls(memo: CallMemo, saga_id: str) -> None:
-    """Warn of the refusals with which a saga has committed. Nothing is missing if an alternative has replaced one."""
-    for call in without_alternative(memo.entries):
+    """Warn of the refusals with which a saga has committed. Nothing is missing if another call has replaced one."""
+    for call in unresolved_refusals(memo.entries):
         if call.refusal:
             logger.warning(
                 "saga %s committed without a call that was refused: %s", saga_id, masked_for_log(call.refusal)

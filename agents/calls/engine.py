@@ -16,6 +16,7 @@ commit.
 
 import asyncio
 import contextvars
+import logging
 import time
 import uuid
 from abc import ABC, abstractmethod
@@ -365,6 +366,7 @@ class Engine(ABC):
         limits_models: Whether model calls have a rate limit.
         model_rate: That limit; set once connected.
         checkpoints: The store of recorded runs; set once connected.
+        is_development: Whether the application uses the embedded servers.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tools: Toolset, activities: ToolActivities, queue: str) -> None:
@@ -383,6 +385,8 @@ class Engine(ABC):
         self.prices: Prices = {}
         self.limited_providers = frozenset[str]()
         self.limits_models = False
+        self.is_development = False
+        self._warned_tools: set[str] = set()
         self.model_rate: SharedRate | None = None
         self.checkpoints: BaseCheckpointSaver[Any] | None = None
 
@@ -390,6 +394,12 @@ class Engine(ABC):
     def running(self) -> bool:
         """Whether the engine's loop is running, so that it accepts coroutines."""
         return self._loop.is_running()
+
+    def warn_in_development(self, tool: str, advice: str) -> None:
+        """Log advice about a tool's declaration, once for each tool."""
+        if self.is_development and tool not in self._warned_tools:
+            self._warned_tools.add(tool)
+            logging.getLogger("countermand").warning("%s %s", tool, advice)
 
     def measure_with(self, client: Client) -> None:
         """Record the admission's metrics where a client records its own."""

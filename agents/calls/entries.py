@@ -94,6 +94,10 @@ class Entry(BaseModel):
         may_differ: The tool's ``alternatives``: the arguments in which the call may differ from a refused call that it
             replaces.
         after: The identities of the tool's refused calls to which this call can be a reaction.
+        corrects: Those of them that it replaces as a correction, if it names the same ``ids`` (see ``refusals.py``).
+        ids: A digest of each id in its arguments.
+        has_invalid_id: The policy has refused the call for an id that its user does not have.
+        edited_from: The digest of the model's own arguments, if a reviewer has edited them.
         skips: The identities of the effects that were lost, and not yet repeated, when this call was first made.
         interrupts: How many answers the tool's own code has got from ``interrupt()``.
         pivots: The call is irreversible, and not queued.
@@ -130,6 +134,10 @@ class Entry(BaseModel):
     state: dict[str, str] = {}
     may_differ: frozenset[str] = frozenset()
     after: tuple[str, ...] = ()
+    corrects: tuple[str, ...] = ()
+    ids: frozenset[str] = frozenset()
+    has_invalid_id: bool = False
+    edited_from: str = ""
     skips: tuple[str, ...] = ()
     interrupts: int = 0
     pivots: bool = False
@@ -231,6 +239,8 @@ class Entry(BaseModel):
             return
         if decision := decisions.get(question.interrupt_id):
             self.answers = (*self.answers, Answer(question=question, decision=decision))
+            if isinstance(decision, Edit):
+                self.edited_from = self.args
 
     def repeat(self, site: CallSite) -> None:
         """Record that a task makes the call again."""
@@ -246,13 +256,14 @@ class Entry(BaseModel):
         if self.status is Status.NO_EFFECT:
             self.status = Status.MAY_LAND
 
-    def answer(self, *, has_result: bool, refusal: str) -> None:
+    def answer(self, *, has_result: bool, refusal: str, has_invalid_id: bool = False) -> None:
         """Record the saga's reply. A call that has interrupted its run has neither a result nor a refusal."""
         if has_result and self.refusal:
             # The call was refused before. The stored results of other tasks have that refusal, and not this effect.
             self.drop_holders(lambda holder: holder != self.position)
         self.status = Status.HAS_RESULT if has_result else Status.NO_EFFECT
         self.refusal = refusal
+        self.has_invalid_id = has_invalid_id
 
     def refuse(self, refusal: str) -> None:
         """Record that the call has ended before it reached the saga."""
@@ -320,47 +331,6 @@ class Entry(BaseModel):
     def drop_holders(self, is_lost: Callable[[Position], bool]) -> None:
         """Drop the holders whose results will not be used again."""
         self.held_by = tuple(holder for holder in self.held_by if not is_lost(holder))
-
-
-def without_alternative(entries: list[Entry]) -> list[Entry]:
-    """Return the refused calls that no later call has replaced.
-
-    Say ``book("Ritz")`` is refused and ``book("Plaza")`` succeeds. If the tool declares its hotel as an alternative,
-    the second call replaces the first. Each refusal is matched with the most similar call that can replace it.
-    """
-    # A call that is still running counts, so that an irreversible alternative is not refused for the very refusal that
-    # it would replace.
-    successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
-    replaced_by: dict[str, list[Entry]] = {success.identity: [] for success in successes}
-    unmatched: list[Entry] = []
-
-    for refusal in entries:
-        if not refusal.is_refused:
-            continue
-        candidates = [each for each in successes if _can_replace(each, refusal, replaced_by[each.identity])]
-        if candidates:
-            closest = _most_similar(candidates, refusal)
-            replaced_by[closest.identity].append(refusal)
-        else:
-            unmatched.append(refusal)
-    return unmatched
-
-
-def _can_replace(success: Entry, refusal: Entry, already_replaced: list[Entry]) -> bool:
-    """Whether a successful call is an alternative to a refused one, in addition to those that it has replaced."""
-    if refusal.identity not in success.after:
-        # The call was made before that refusal or in parallel with it, or is one of another tool.
-        return False
-    if not refusal.args:
-        # A call with invalid arguments is superseded by the next try. No call is an alternative to it.
-        return False
-    # One booking can end a chain of tries: Ritz, then Savoy, then Plaza. It can't replace two parallel bookings.
-    continues_chain = all(earlier.identity in refusal.after for earlier in already_replaced)
-    return continues_chain and refusal.differences(success) <= success.may_differ
-
-
-def _most_similar(candidates: list[Entry], call: Entry) -> Entry:
-    return min(candidates, key=lambda candidate: len(call.differences(candidate)))
 
 
 def fingerprint_of(args: JsonObject | None) -> str:

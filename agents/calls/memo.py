@@ -41,7 +41,6 @@ from countermand.agents.calls.entries import (
     fingerprint_of,
     first_try_among,
     follows,
-    without_alternative,
 )
 from countermand.agents.calls.failed_code import FailedCode
 from countermand.agents.calls.notes import NoteSender
@@ -59,6 +58,7 @@ from countermand.agents.calls.positions import (
     is_replaced,
     is_within,
 )
+from countermand.agents.calls.refusals import unresolved_refusals
 from countermand.agents.calls.unfinished import Unfinished
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import CONTINUES_KEPT, DECISION, RISK, UNDECLARED, Notes, Progress, Wish
@@ -573,10 +573,8 @@ class CallMemo:
             return False
         return are_parallel(position, entry.branch)
 
-    def add_blocked(
-        self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
-    ) -> None:
-        """Record a refusal for a model's call, unless that call has reached its tool.
+    def add_blocked(self, position: Position, tool: str, args: JsonObject, call_id: str) -> Entry | None:
+        """Return an entry for the refusal of a model's call; None if that call has reached its tool.
 
         A middleware, such as a limit on calls, may answer in the tool's place. The run must not commit as if the model
         had never asked for that effect.
@@ -585,29 +583,28 @@ class CallMemo:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
             has_reached_tool = any(call_id in entry.call_ids for entry in made)
             if has_reached_tool:
-                return
+                return None
 
             fingerprint = fingerprint_of(args)
             # The call had its effect before a crash, and the next release knows its tool by another name. That effect
             # is lost, which keeps the run from committing until the model has made the call again.
             for lost in self.lost_effects():
                 if lost.tool == tool and lost.args == fingerprint and call_id in lost.call_ids:
-                    return
+                    return None
 
             # A hand-written tool node passes on no ids. So a call without one is taken for this call, preferably one
             # with the same arguments.
             if without_id := [entry for entry in made if not entry.call_ids]:
                 equal = [entry for entry in without_id if entry.args == fingerprint]
                 (equal or without_id)[0].add_id(call_id)
-                return
+                return None
 
             # The call has an entry if it asked for an approval before the run was paused. That entry gets the refusal,
             # so that no retry claims it.
             entry = self._find_without_effect(tool, call_id) or self._add(CallSite(position, by_model=True), tool, args)
             entry.claim(position)
             entry.add_id(call_id)
-            entry.refuse(refusal)
-            entry.excused = excused
+            return entry
 
     def _find_without_effect(self, tool: str, call_id: str) -> Entry | None:
         """Find the entry of a model's call that has reached its tool but had no effect, as one awaiting an approval."""
@@ -642,7 +639,7 @@ class CallMemo:
         )
         entry.claim(position)
 
-        # The call may be the second try of one refused call, and an alternative to the others (see ``entries.py``).
+        # The call may be the second try of one refused call, and replace the others (see ``refusals.py``).
         refused = [other for other in self.entries if other.is_refused and other.tool == tool]
         refused = [other for other in refused if not other.has_other_injected(site)]
         is_in_message = site.by_model and not site.is_inner
@@ -704,9 +701,9 @@ class CallMemo:
             return [entry for entry in self.effects() if self.counts_as_released(entry)]
 
     def refused(self) -> list[Entry]:
-        """The refusals that keep a strict saga from committing: neither excused, nor replaced by an alternative."""
+        """The refusals that keep a strict saga from committing: neither excused, nor replaced by another call."""
         with self._lock:
-            return [entry for entry in without_alternative(self.entries) if not entry.excused]
+            return [entry for entry in unresolved_refusals(self.entries) if not entry.excused]
 
     def refusals(self) -> list[str]:
         """The messages of all calls that were refused and not tried again. An interrupted call has no message."""

@@ -9,6 +9,7 @@ the recorded answers.
 
 import json
 import logging
+import re
 import sys
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from langgraph.types import Command
 from pydantic import BaseModel, Field, JsonValue
 from typing_extensions import override
 
+from countermand.agents.calls.decisions import fast_digest
 from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
 from countermand.agents.calls.positions import Position
 from countermand.saga.model.errors import PartlyDone, ToolRefused
@@ -50,6 +52,8 @@ _ANSWER = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwar
 
 _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
 """The entries of an answer's metadata that say why it has ended, in each provider's words, and what its format is."""
+
+_DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(:[\d.]+)?")
 
 
 class RecordedError(Frozen):
@@ -112,13 +116,14 @@ class NewMessage(Frozen):
 
 
 class ModelCall(Frozen):
-    """The answer of a chat model, or its error."""
+    """The answer of a chat model, or its error. ``instructions`` is a digest of the prompt's system messages."""
 
     node: str
     after: tuple[NewMessage, ...]
     answer: JsonObject | None = None
     error: RecordedError | None = None
     provider: str = ""
+    instructions: str = ""
 
 
 class RunInput(Frozen):
@@ -279,6 +284,7 @@ class Recorder(BaseCallbackHandler):
             node=metadata.get("langgraph_node", ""),
             after=new_messages(vars(message) for message in messages[0]),
             provider=metadata.get("ls_provider", ""),
+            instructions=_digest_of_instructions(messages[0]),
         )
 
     @override
@@ -411,6 +417,12 @@ def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> 
         elif message["type"] != "system":
             new.append(_as_new_message(message, masks=masks))
     return tuple(new)
+
+
+def _digest_of_instructions(prompt: Iterable[BaseMessage]) -> str:
+    """Digest a prompt's system messages, without the current date and time that many of them state."""
+    text = "\n".join(message.text for message in prompt if message.type == "system")
+    return fast_digest(_DATE_OR_TIME.sub("", text))[-12:]
 
 
 def _as_new_message(message: Mapping[str, Any], *, masks: bool) -> NewMessage:

@@ -49,7 +49,16 @@ from countermand.saga.history.restored import STOPPED, was_held
 from countermand.saga.history.runs import APPLICATION_SAGA
 from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE
-from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import (
+    LASTING,
+    Cause,
+    CauseKind,
+    PendingStep,
+    Replacement,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+)
 from countermand.saga.model.types import JsonObject
 from countermand.saga.pipeline.attempts import LateResult, report_late
 from countermand.saga.policy.limits import SessionState
@@ -319,11 +328,15 @@ class RemoteSaga:
             await _is_done_within(replies, _CHECK_EVERY)
 
     async def end(
-        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[Decision, ...] = ()
+        self,
+        cause: Cause | None,
+        answer: JsonObject | None = None,
+        decisions: tuple[Decision, ...] = (),
+        replacements: tuple[Replacement, ...] = (),
     ) -> Ended | None:
         """Commit the saga, or stop it for a ``cause``. That rolls it back, unless the cause is marked as ``kept``.
 
-        A later request with the same idempotency key gets the ``answer``.
+        A later request with the same idempotency key gets the ``answer``. The report lists the ``replacements``.
 
         Returns how the saga has really ended, which may differ if it had ended before; None if it does not exist.
 
@@ -334,7 +347,8 @@ class RemoteSaga:
         try:
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
             await self.finish_calls()
-            request = _end_request(cause, answer or {}, decisions)
+            request = _end_request(cause, answer or {})
+            request = request.model_copy(update={"decisions": decisions, "replacements": replacements})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
             ended = await self._terminated()
@@ -566,15 +580,11 @@ class RemoteSaga:
         self._engine.before_exit.pop(self, None)
 
 
-def _end_request(cause: Cause | None, answer: JsonObject, decisions: tuple[Decision, ...]) -> EndRequest:
+def _end_request(cause: Cause | None, answer: JsonObject) -> EndRequest:
     """The request that ends a saga. For a ``kept`` cause it is a commit with a reason, so that nothing is undone."""
     if cause is None:
-        request = EndRequest(commit=True, answer=answer)
-    else:
-        request = EndRequest(
-            commit=cause.kept, reason=cause.message, kind=cause.kind, advice=cause.advice, answer=answer
-        )
-    return request.model_copy(update={"decisions": decisions})
+        return EndRequest(commit=True, answer=answer)
+    return EndRequest(commit=cause.kept, reason=cause.message, kind=cause.kind, advice=cause.advice, answer=answer)
 
 
 def _is_in_doubt(report: SagaReport, step_key: str) -> bool:

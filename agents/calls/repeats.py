@@ -220,6 +220,7 @@ async def with_rest(client: Client, first: SagaReport) -> SagaReport:
             "state": state,
             "cause": cause,
             "steps": (*first.steps, *rest.steps),
+            "replacements": tuple(dict.fromkeys((*first.replacements, *rest.replacements))),
             "residuals": (*first.residuals, *residuals),
         }
     )

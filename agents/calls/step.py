@@ -47,6 +47,7 @@ from countermand.agents.calls.entries import CallSite, Entry
 from countermand.agents.calls.langgraph_internals import is_pause, skip_answers
 from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import CALLED
+from countermand.agents.calls.refusals import allows_corrections, correctable_by, digests_of_ids
 from countermand.agents.calls.task import Task, agent_in
 from countermand.agents.calls.tool_code import Attempt, ToolCode
 from countermand.agents.calls.transaction import Transaction, logger
@@ -153,7 +154,12 @@ class StepCall:
         entry.by_namesake = self._transaction.graph_tools.is_namesake(self._tool)
         entry.parameters = parameters_of(self._tool)
         entry.shown = describe_call(self._tool.name, args)
-        entry.may_differ = frozenset(self._invocation.tool.definition.declared.alternatives)
+        entry.ids = digests_of_ids([self._tool], args)
+
+        declared = self._invocation.tool.definition.declared
+        entry.may_differ = frozenset(declared.alternatives or ())
+        if self._by_model and not self._is_repeat and allows_corrections(self._tool, declared):
+            entry.corrects = correctable_by(entry, self._site, self._transaction.memo.entries)
 
     @contextmanager
     def entered(self) -> Generator[None]:
@@ -190,7 +196,7 @@ class StepCall:
         entry = self._entry
         # The saga takes a tool's own ``interrupt()`` for a refusal. It is none: the resumed run makes the call again.
         refusal = "" if is_pause(self._code.last.raised) else self._reply.error
-        entry.answer(has_result=self._reply.result is not None, refusal=refusal)
+        entry.answer(has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id)
 
         if entry.done or entry.replays_refusal(self._site):
             self._skip_used_answers()
@@ -220,7 +226,7 @@ class StepCall:
         transaction = self._transaction
         entry = self._entry
         if entry.replays_refusal(self._site):
-            self._reply = Reply(error=entry.refusal)
+            self._reply = Reply(error=entry.refusal, invalid_id=entry.has_invalid_id)
             return
         if entry.committed_in:
             # The run is a replay or a fork, and an earlier saga has made this call.
@@ -396,6 +402,8 @@ class StepCall:
         if entry.done:
             # A repeat only gets its earlier result.
             return
+        if transaction.memo.decision.abort_reason and not self._is_read:
+            raise PolicyRefused("aborted", "the transaction was aborted: call no more tools")
         if entry.pivots:
             self._check_pivot()
         if not self._is_read:
@@ -492,8 +500,6 @@ class StepCall:
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga is already bound to be rolled back, which it then could not be."""
         memo = self._transaction.memo
-        if memo.decision.abort_reason:
-            raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
         if not self._transaction.options.is_strict:
             # Neither a stopped agent nor a refusal rolls this transaction back.
             return
@@ -519,7 +525,9 @@ class StepCall:
             raise await self._suspension(*self._question_in_words(approval))
 
         # No task raises the other forms of the question again, so they need the call's own task to be resumable.
-        if task_id is None or self._would_repeat_undeclared():
+        if task_id is None:
+            self._check_may_block(approval)
+        if task_id is None or self._transaction.options.approvals == "inbox" or self._would_repeat_undeclared():
             await self._await_approval(approval, caller)
             return
         if served:
@@ -527,6 +535,19 @@ class StepCall:
             raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
         self._entry.question = Question.about(approval)
         raise await self._suspension(interrupt_for(approval))
+
+    def _check_may_block(self, approval: ApprovalRequest) -> None:
+        """Raise ``CountermandError`` instead of blocking a graph whose caller would never see the question."""
+        transaction = self._transaction
+        is_in_block = not self._task.position
+        needs_other_person = approval.requester is not None
+        if transaction.served or is_in_block or needs_other_person or transaction.options.approvals == "inbox":
+            return
+        raise CountermandError(
+            f"{approval.tool} needs an approval, and this run can't be interrupted to ask for it: give the graph a "
+            "checkpointer and a thread_id, wait for 'countermand approvals grant' with wrap(approvals='inbox'), or "
+            "declare the tool with approval='never'"
+        )
 
     def _would_repeat_undeclared(self) -> bool:
         """Whether this is a served run that must not pause: the next run would call its undeclared tools again."""
@@ -603,7 +624,7 @@ class StepCall:
         if not effects or refusal_is_harmless:
             return ""
 
-        had_invalid_arguments = not entry.args
+        had_invalid_arguments = not entry.args or entry.has_invalid_id
         if had_invalid_arguments:
             arguments = "valid arguments"
         elif entry.may_differ:

@@ -36,7 +36,12 @@ from countermand.tools.adapters.call_context import CallContext
 from countermand.tools.adapters.declaring import record_result
 from countermand.tools.adapters.internals import is_async
 from countermand.tools.adapters.results import ExternalResult
-from countermand.tools.adapters.saga_tool import Invocation
+from countermand.tools.adapters.saga_tool import Invocation, content_of
+
+_ADVISE_SUCCESS = (
+    "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
+    "errors, refusals=. 'countermand check' prints the lines to add"
+)
 
 
 class RunningTool(NamedTuple):
@@ -163,6 +168,8 @@ class ToolCode:
             # ``{"ok": False}``, is what the caller expects from the tool.
             attempt.refused = [] if isinstance(result, Failed) else [result]
             raise
+        if definition.declared.is_ambiguous(content_of(result)):
+            self._transaction.engine.warn_in_development(self._tool.name, _ADVISE_SUCCESS)
         if definition.declared.record is None:
             # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.
             # An ``ExternalResult`` is only our wrapper for a value without a model, so the undo gets the value.

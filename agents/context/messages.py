@@ -64,12 +64,14 @@ class Notice(StrEnum):
         SUMMARY: What replaces the old messages of a long conversation.
         SETTLEMENT: How a rollback has ended, if that was after its turn.
         EDIT: What remains of the messages that an edit has withdrawn.
+        REMINDER: Which call is missing. It is only in a prompt, and no conversation keeps it.
     """
 
     ROLLBACK = "rollback"
     SUMMARY = "summary"
     SETTLEMENT = "settlement"
     EDIT = "edit"
+    REMINDER = "reminder"
 
 
 _NOTICE = "countermand_notice"
@@ -89,6 +91,20 @@ def is_notice(message: BaseMessage, notice: Notice) -> bool:
 def is_any_notice(message: BaseMessage) -> bool:
     """Return True if Countermand has written a message, and not the user or the model."""
     return any(is_notice(message, notice) for notice in Notice)
+
+
+_REMINDERS = "countermand_reminders"
+"""The key in an answer's ``response_metadata``."""
+
+
+def with_reminders(answer: AIMessage, reminders: int) -> AIMessage:
+    """Mark an answer with the number of premature answers that came before it, and that a reminder has dropped."""
+    return answer.model_copy(update={"response_metadata": {**answer.response_metadata, _REMINDERS: reminders}})
+
+
+def reminders_before(message: BaseMessage) -> int:
+    """The number of reminders that it took to get an answer; 0 for any other message."""
+    return message.response_metadata.get(_REMINDERS, 0)
 
 
 def as_json(messages: Sequence[AnyMessage]) -> tuple[JsonObject, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable
 from countermand.agents.calls.caller import Caller, blocking
 from countermand.agents.calls.closing import why_unfinished
 from countermand.agents.calls.options import Check
+from countermand.agents.calls.refusals import replacements_in
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.graphs.branches import spent_by_others, spent_on
 from countermand.agents.graphs.threads import Thread
@@ -115,6 +116,7 @@ async def _report_with_reused_steps(transaction: Transaction) -> SagaReport:
     remote = transaction.remote
     memo = transaction.memo
     report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
+    report = report.model_copy(update={"replacements": replacements_in(memo.entries)})
 
     earlier_sagas = [memo.finishes] if memo.finishes else []
     for entry in memo.entries:

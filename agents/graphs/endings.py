@@ -27,8 +27,11 @@ from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.calls.arguments import without_defaults
+from countermand.agents.calls.entries import fingerprint_of
 from countermand.agents.calls.langgraph_internals import is_for_unknown_tool
+from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.positions import Level, Position
+from countermand.agents.calls.refusals import digests_of_ids
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.calls.unfinished import Agent, Stop
 from countermand.agents.models.answers import why_incomplete
@@ -83,12 +86,14 @@ class _OpenCall:
     Attributes:
         speaker: None if only a graph's state has shown the call.
         progress: How far the call has got, if its tool has no effect. The memo knows that of any other call.
+        is_edited: Whether its tool has got other arguments, after the run was paused for a review.
     """
 
     call: ToolCall
     graph: GraphRun
     speaker: Speaker | None = None
     progress: Literal["asked", "made", "failed"] = "asked"
+    is_edited: bool = False
 
 
 _CallKey = tuple[str, str | None]
@@ -194,8 +199,12 @@ class Endings:
                 if answer.tool_call_id in waiting and not is_for_unknown_tool(answer):
                     yield waiting[answer.tool_call_id]
 
-    def tool_started(self, name: str) -> None:
-        """Note that a tool runs. A hand-written tool node does not say for which call."""
+    def tool_started(self, name: str, call_id: str | None, args: Mapping[str, object]) -> None:
+        """Note that a tool runs with these arguments. A hand-written tool node does not say for which call."""
+        asked = self._open.get((name, call_id))
+        if asked is not None and asked.speaker is None:
+            # The call comes from a checkpoint. A middleware that only adds arguments has not edited it.
+            asked.is_edited = any(args.get(field) != value for field, value in asked.call["args"].items())
         for left in self._open.copy().values():
             if left.call["name"] == name and left.progress == "asked":
                 left.progress = "made"
@@ -204,12 +213,20 @@ class Endings:
         """Note that a tool has returned the answer to a call."""
         if left := self._open.get((name, call_id)):
             self._remember_as_tool(left)
+            if left.is_edited:
+                self._note_edit(left)
         self._close((name, call_id))
         if self._tools.is_handoff(name):
             # The second of two handoffs gets an error that its model never reads. Any agent can make up for it.
             for key, earlier in self._open.copy().items():
                 if earlier.call["name"] == name and earlier.progress == "failed":
                     self._close(key)
+
+    def _note_edit(self, edited: _OpenCall) -> None:
+        """Let a call that a reviewer has edited replace its original, in case the model asks for that again."""
+        for entry in self._memo.calls_within(edited.graph.parent, edited.graph.name):
+            if edited.call["id"] in entry.call_ids and entry.position[-1].step == edited.graph.step:
+                entry.edited_from = fingerprint_of(self._arguments(edited.call, edited.graph))
 
     def read(self, messages: Sequence[object], graph: GraphRun, step: int) -> None:
         """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
@@ -344,14 +361,16 @@ class Endings:
             # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
             # alternative has replaced would look blocked.
             return
-        self._memo.add_blocked(
-            (*graph.parent, Level(graph.name, step, "blocked")),
-            name_index.current_name(call["name"]),
-            self._arguments(call, graph),
-            call_id=call["id"] or "",
-            refusal=masked(f"{call['name']}: {why}"),
-            excused=graph.may_continue,
-        )
+        tool = name_index.current_name(call["name"])
+        args = self._arguments(call, graph)
+        position = (*graph.parent, Level(graph.name, step, "blocked"))
+        entry = self._memo.add_blocked(position, tool, args, call["id"] or "")
+        if entry is None:
+            return
+        entry.shown = describe_call(tool, args)
+        entry.ids = digests_of_ids(self._tools.declarations(tool, in_subgraph=bool(graph.parent)), args)
+        entry.excused = graph.may_continue
+        entry.refuse(masked(f"{call['name']}: {why}"))
 
     def _close(self, key: _CallKey) -> None:
         self._open.pop(key, None)

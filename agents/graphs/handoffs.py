@@ -26,6 +26,9 @@ from langgraph.graph import END, add_messages
 from countermand.agents.calls.graph_tools import HANDOFF_DESTINATION
 from countermand.agents.context.messages import Notice, is_notice
 
+HANDOFF_TOOLS = "countermand_handoff_tools"
+"""The entry of a handoff's metadata with the names of the other agent's tools."""
+
 _TRANSFER = "transfer_to_"
 
 
@@ -64,9 +67,10 @@ def handoff(agent: str, tools: Sequence[str]) -> BaseTool:
 
     @tool(f"{_TRANSFER}{agent}", description=description, return_direct=True)
     def transfer() -> dict[str, str]:
-        return {"agent": agent}
+        # The next agent reads this result. With only its name in it, a small model waits for that agent to act.
+        return {"agent": agent, "next": f"You are {agent} now. Continue the task with your own tools."}
 
-    transfer.metadata = {HANDOFF_DESTINATION: agent}
+    transfer.metadata = {HANDOFF_DESTINATION: agent, HANDOFF_TOOLS: list(tools)}
     return transfer
 
 

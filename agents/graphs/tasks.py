@@ -255,7 +255,7 @@ class TaskWatcher(GraphCallbackHandler):
         name = serialized["name"]
         self._note_within_task(run_id, parent_run_id)
         self._tool_names[run_id] = name
-        self.endings.tool_started(name)
+        self.endings.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
         self._transaction.graph_tools.tool_started(name, metadata or {})
 
         execution = self._within[run_id]

@@ -19,7 +19,7 @@ from langgraph.errors import GraphBubbleUp
 from typing_extensions import override
 
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.context.messages import Notice, is_notice, provider_messages
+from countermand.agents.context.messages import Notice, is_notice, provider_messages, reminders_before
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext
@@ -164,8 +164,10 @@ def _count_call(messages: Sequence[AnyMessage]) -> int:
 
 
 def _answers_in_turn(messages: Sequence[AnyMessage]) -> int:
-    of_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(messages))
-    return sum(isinstance(message, AIMessage) for message in of_turn)
+    """Count the answers since the user's last message, including the premature ones that reminders have dropped."""
+    without_reminder = (message for message in reversed(messages) if not is_notice(message, Notice.REMINDER))
+    of_turn = takewhile(lambda message: not isinstance(message, HumanMessage), without_reminder)
+    return sum(1 + reminders_before(message) for message in of_turn if isinstance(message, AIMessage))
 
 
 def _cause_of(error: Exception) -> Cause:

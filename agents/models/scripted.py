@@ -10,6 +10,7 @@ A script is a YAML list with one step for each model call::
         - {tool: reserve_stock, args: {quote_id: "{{quote_order.quote_id}}"}}
     - say: It is reserved.
     - finish: content_filter
+    - error: 529
 
 ``{{tool.field}}`` is a field of the last result of that tool in the conversation, ``{{tool[0].field}}`` of its first;
 ``{{tool.field or "x"}}`` has a default.
@@ -33,12 +34,12 @@ from langchain_core.messages.tool import ToolCallChunk, tool_call_chunk
 from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, ChatResult
 from langchain_core.runnables import Runnable, ensure_config
 from langchain_core.utils.function_calling import convert_to_openai_tool
-from pydantic import Field, JsonValue, TypeAdapter, model_validator
+from pydantic import Field, JsonValue, PrivateAttr, TypeAdapter, model_validator
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.context.messages import is_any_notice, split_words
+from countermand.agents.context.messages import is_any_notice, reminders_before, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.recording import script_of
 from countermand.saga.model.locks import ALREADY_DONE
@@ -153,6 +154,14 @@ class ScriptMismatch(ApplicationError):
         super().__init__(message, type="ScriptMismatch", non_retryable=True)
 
 
+class ScriptedModelError(Exception):
+    """The ``error`` of a script's step. Like a provider's error, it has its HTTP status in ``status_code``."""
+
+    def __init__(self, message: str, status_code: int) -> None:
+        super().__init__(message)
+        self.status_code = status_code
+
+
 class Expect(Frozen):
     """What must be true when a scripted model is called for a step.
 
@@ -207,6 +216,8 @@ class ScriptStep(Frozen):
         raw_calls: Tool calls whose arguments may be malformed.
         finish: The provider's finish reason, such as ``length``.
         refusal: The text of a model that declines to answer.
+        error: The HTTP status of an error that the model raises, such as 529 or 400. If the step also has an answer,
+            the error comes once in a conversation, and a retry gets the answer. Otherwise every retry fails too.
 
     Example::
 
@@ -219,11 +230,17 @@ class ScriptStep(Frozen):
     raw_calls: tuple[RawCall, ...] = ()
     finish: str | None = None
     refusal: str | None = None
+    error: int | None = Field(default=None, ge=400, le=599)
+
+    @property
+    def has_answer(self) -> bool:
+        """Whether the step has more than an error."""
+        return bool(self.say or self.calls or self.raw_calls or self.finish or self.refusal)
 
     @model_validator(mode="after")
     def _answers(self) -> Self:
-        if not (self.say or self.calls or self.raw_calls or self.finish or self.refusal):
-            raise ValueError("an empty step: add say, calls or raw_calls")
+        if not (self.has_answer or self.error):
+            raise ValueError("an empty step: add say, calls, raw_calls or error")
         return self
 
 
@@ -258,6 +275,8 @@ class ScriptedModel(OfflineModel):
     steps: tuple[ScriptStep, ...]
     source: str = "the script"
     said: tuple[str, ...] = ()
+    # The errors that were raised, by their step and the id of their conversation's last message. Copies share the set.
+    _raised: set[tuple[int, str | None]] = PrivateAttr(default_factory=set[tuple[int, str | None]])
 
     @classmethod
     def calling(cls, tool: str, *arguments: JsonObject) -> Self:
@@ -294,8 +313,8 @@ class ScriptedModel(OfflineModel):
 
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
-        # Each earlier answer in the conversation has used up one step.
-        step_no = sum(_is_scripted(message) for message in messages) + 1
+        # Each earlier answer in the conversation has used up one step, and so has each that a reminder has dropped.
+        step_no = sum(1 + reminders_before(message) for message in messages if _is_scripted(message)) + 1
         where = f"{self.source}, step {step_no}"
         if step_no > len(self.steps):
             raise ScriptMismatch(
@@ -304,6 +323,10 @@ class ScriptedModel(OfflineModel):
             )
         step = self.steps[step_no - 1]
         self._check(where, step.expect, messages)
+        place = (step_no, messages[-1].id if messages else None)
+        if step.error and not (step.has_answer and place in self._raised):
+            self._raised.add(place)
+            raise ScriptedModelError(f"{where}: the model has failed with HTTP {step.error}", step.error)
 
         calls = [
             ModelCall(

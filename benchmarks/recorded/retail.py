@@ -137,7 +137,7 @@ class Desk:
         keyed = Guarantees(idempotent=True, rejects_late_calls=True)
         # Long enough for a call to wait until its process is killed.
         patient = Execution(timeout=timedelta(hours=1))
-        alternatives = tool.args.keys() - {*_TARGETS, "idempotency_key"} if with_alternatives else ()
+        alternatives = tool.args.keys() - {*_TARGETS, "idempotency_key"} if with_alternatives else None
         return compensable(
             undo=restore,
             guarantees=keyed,

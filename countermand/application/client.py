@@ -192,8 +192,9 @@ class Countermand:
                 run that has failed and is not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
                 state's ``messages`` end with a notice of what was undone.
-            approvals: How an interrupt asks for an approval: in the format of LangChain's human-in-the-loop middleware
-                (``structured``), or as a sentence that takes "yes" or "no" as its answer (``text``).
+            approvals: How a run asks for an approval: by an interrupt in the format of LangChain's human-in-the-loop
+                middleware (``structured``), or with a sentence that takes "yes" or "no" (``text``). Both need a
+                checkpointer. With ``inbox``, the call blocks until ``countermand approvals`` or the web page decides.
             progress: Write an event to the ``custom`` stream for each step and undo, and for the report.
             keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.

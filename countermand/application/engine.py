@@ -121,6 +121,7 @@ class ApplicationEngine(Engine):
         self.options = SagaOptions(recovery_timeout=settings.recovery_timeout)
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.limits_models = settings.model_rate is not None
+        self.is_development = settings.embedded
         self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
 
         # A process that only runs graphs is no part of a build: the sagas of any build must reach it.

@@ -35,6 +35,14 @@ class NotRecorded(Exception):
     """The graph has made a call to which the recording has no answer."""
 
 
+class ArgumentOverride(NamedTuple):
+    """A value that a model's call of a tool gets in place of its recorded argument."""
+
+    tool: str
+    argument: str
+    value: JsonValue
+
+
 class _Mismatch(NamedTuple):
     """How a recorded model call differs from the current one. As a sort key, the first field counts most."""
 
@@ -74,6 +82,7 @@ class RecordedAnswers(BaseCache):
         """Start the conversation again: all answers are unused, and no replacement is known."""
         self.replacements = Replacements(self._volatile)
         self._unused = list(self.calls)
+        self._override: ArgumentOverride | None = None
 
     @contextmanager
     def answering(self) -> Generator[None]:
@@ -88,6 +97,10 @@ class RecordedAnswers(BaseCache):
                     # OpenAI's client would still ask for a stream, and not read it.
                     stack.enter_context(replacing(model, "streaming", value=False))
             yield
+
+    def end_with(self, override: ArgumentOverride) -> None:
+        """Change an argument of the first call of a tool, and give no answer after the one that has that call."""
+        self._override = override
 
     def stop(self) -> None:
         """Discard the unused answers after a fault, since they refer to results that the graph has not received."""
@@ -111,6 +124,10 @@ class RecordedAnswers(BaseCache):
 
         for call in answer.tool_calls:
             call["args"] = {name: _with_stand_ins(value, name) for name, value in call["args"].items()}
+            if self._override is not None and call["name"] == self._override.tool:
+                call["args"][self._override.argument] = self._override.value
+                self._override = None
+                self.stop()
         if answer.usage_metadata is None:
             # LangChain would add a usage with only a cost, which fails to serialize if a tool takes the graph's state.
             answer.usage_metadata = {"input_tokens": 0, "output_tokens": 0, "total_tokens": 0}

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from itertools import groupby
 from typing import Any, NamedTuple, cast
@@ -27,11 +28,21 @@ from countermand.agents.calls.recorder import RunInput
 from countermand.application.client import Countermand
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import Residual, ResidualStatus
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, JsonObject, SagaOptions
 from countermand.saga.model.wording import as_one_line, counted
-from countermand.testing.answers import RecordedAnswers
-from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultInjector, FaultPoint, State, Write, differing
+from countermand.testing.answers import ArgumentOverride, RecordedAnswers
+from countermand.testing.faults import (
+    FAULTS_AT_A_WRITE,
+    INVALID_VALUES,
+    Fault,
+    FaultInjector,
+    FaultPoint,
+    State,
+    Write,
+    differing,
+)
 from countermand.testing.playing import Conversation, application_of, playing
+from countermand.testing.tool_reviews import AttemptObserver, ToolReview, ToolReviewer
 from countermand.testing.watched_run import WatchedRun, describe_changes, result_of, state_reader
 
 _FIXES = {
@@ -44,6 +55,8 @@ _FIXES = {
     "erases": "{}: its undo erases a person's change: declare it restorable, or pass a read= that shows this change",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
+    "results": "{}: its declaration misjudges its errors: add the lines below",
+    "blind": "{}: its probe misses the call's effect, so a lost answer would double it: repair probe=",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
     Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
@@ -78,11 +91,13 @@ class CheckReport(Frozen):
 
     Attributes:
         trials: The runs, in order.
+        tools: How each tool with an effect fares under transient faults, and what its declaration lacks.
         undeclared: The tools that ran outside the saga, and are not listed as reads. One is a gap only if the state
             shows its effect.
     """
 
     trials: tuple[Trial, ...]
+    tools: tuple[ToolReview, ...] = ()
     undeclared: tuple[str, ...] = ()
 
     @property
@@ -98,14 +113,27 @@ class CheckReport(Frozen):
         rows += [_row_of(trial, fixes) for trial in self.trials]
 
         lines = _aligned(rows)
+        if fixes:
+            lines += ["", *(f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1))]
+        lines += _describe_tools(self.tools)
         lines.append("")
-        lines += [f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1)]
         if self.undeclared:
             names = ", ".join(self.undeclared)
             lines.append(f"Note: these tools are not declared, so no rollback undoes what they may change: {names}.")
         gaps = counted(len(fixes), "gap") if fixes else "No gap"
         lines.append(f"{gaps} in {counted(len(self.trials), 'run')}.")
         return "\n".join(lines)
+
+
+def _describe_tools(reviews: Sequence[ToolReview]) -> list[str]:
+    """Return the table of the tools' outcomes under faults, followed by the lines to add to their declarations."""
+    rows = [("tool", "rejected request", "lost answer", "lost request")]
+    rows += [(review.tool, review.rejected_request, review.lost_answer, review.lost_request) for review in reviews]
+    lines = ["", *_aligned(rows)]
+    for review in reviews:
+        if review.additions:
+            lines += ["", f"Add to the declaration of {review.tool}:", *(f"    {line}" for line in review.additions)]
+    return lines
 
 
 def _row_of(trial: Trial, fixes: list[str]) -> tuple[str, str, str, str, str]:
@@ -196,7 +224,8 @@ async def acheck(
             trials.append(trial)
             progress(trial)
 
-    report = CheckReport(trials=tuple(trials), undeclared=tuple(sorted(checker.undeclared)))
+    reviews = tuple(reviewer.review(checker.recovery_timeout) for reviewer in checker.reviewers.values())
+    report = CheckReport(trials=tuple(trials), tools=reviews, undeclared=tuple(sorted(checker.undeclared)))
     if not report.passed:
         raise CheckFailed(report)
     return report
@@ -239,6 +268,8 @@ class _Checker:
         undeclared: The undeclared tools that have run.
         broken: The tools whose undo fails without any fault. That is then the reason for their other gaps, too.
         unseen: The tools whose effects the state does not show.
+        reviewers: By the name of each tool that has made a write.
+        observer: Has the attempts of all runs.
     """
 
     sagas: Countermand
@@ -252,11 +283,21 @@ class _Checker:
     undeclared: set[str] = field(default_factory=set[str])
     broken: set[str] = field(default_factory=set[str])
     unseen: set[str] = field(default_factory=set[str])
+    reviewers: dict[str, ToolReviewer] = field(default_factory=dict[str, ToolReviewer])
+    observer: AttemptObserver = field(default_factory=AttemptObserver)
+
+    @property
+    def recovery_timeout(self) -> timedelta:
+        """How long a run for which a person waits recovers from a fault."""
+        return SagaOptions(recovery_timeout=self.sagas.settings.recovery_timeout).recovery_time
 
     async def trials(self, faults: Collection[Fault]) -> AsyncGenerator[Trial]:
         """Make the run without a fault, and then one run for each of these faults wherever it can happen."""
         first, writes = await self._without_fault()
         yield first
+        if Fault.INVALID_ARGUMENT in faults:
+            for invalid in self._invalid_arguments(writes):
+                yield await self._with_invalid_argument(invalid)
         for step, point in _fault_points(writes):
             if point.fault in faults:
                 yield await self._with_fault(step, point)
@@ -273,11 +314,59 @@ class _Checker:
             await run.require_steady_state()
             played = await self._converse(run)
             self.answers.is_recording = False
+            missed = [write.tool.name for write in run.injector.writes if await run.injector.probe_misses(write)]
             await run.revoke(played.saga_ids)
             if played.problem or not played.saga_ids:
                 problem = played.problem or "it has made no call of a declared tool with an effect"
                 raise CountermandError(f"without a fault, the conversation must commit: {problem}")
-            return await self._judge("all", run), run.injector.writes
+            trial = await self._judge("all", run)
+
+        for write in run.injector.writes:
+            reviewer = ToolReviewer(write, self.observer.observed.get(write.call.step_key))
+            reviewer = self.reviewers.setdefault(write.tool.name, reviewer)
+            if write.call.rule.endswith(".granted") and self.graph is not None and not self.graph.checkpointer:
+                reviewer.needs_checkpointer = True
+        if missed:
+            trial = trial.model_copy(update={"fix": _FIXES["blind"].format(missed[0])})
+        return trial, run.injector.writes
+
+    def _invalid_arguments(self, writes: Sequence[Write]) -> Iterator[ArgumentOverride]:
+        """Yield an invalid value for each text and number in the model's first call of each tool with an effect."""
+        first_calls: dict[str, JsonObject] = {}
+        for model_call in self.answers.calls:
+            for call in cast("list[Any]", (model_call.answer or {}).get("tool_calls", [])):
+                first_calls.setdefault(call["name"], call["args"])
+
+        for write in writes:
+            reviewer = self.reviewers[write.tool.name]
+            # Only a change of the state tells a call that has failed from one that has accepted the value.
+            if write is reviewer.first and reviewer.success is not None and write.changed:
+                for name, value in first_calls.get(write.tool.name, {}).items():
+                    if type(value) in INVALID_VALUES:
+                        yield ArgumentOverride(write.tool.name, name, INVALID_VALUES[type(value)])
+            if write.is_irreversible:
+                # Each run to a later write would leave one more irreversible effect.
+                return
+
+    async def _with_invalid_argument(self, invalid: ArgumentOverride) -> Trial:
+        """Run the conversation up to a call with an invalid argument, and judge how its tool's answer is understood."""
+        fault = Fault.INVALID_ARGUMENT
+        async with self._running(FaultPoint(fault, invalid.tool, argument=invalid.argument)) as run:
+            played = await self._converse(run, invalid)
+            await run.revoke(played.saga_ids)
+        step = describe_call(invalid.tool, {invalid.argument: invalid.value})
+        # The run has no target if the tool's schema or the policy has refused the call.
+        target = [run.injector.target] if run.injector.target else []
+        return self._misjudged(step, fault, target) or Trial(step=step, fault=fault)
+
+    def _misjudged(self, step: str, fault: Fault, writes: Sequence[Write]) -> Trial | None:
+        """Return a gap if one of these writes had no effect, and its declaration does not take it for a refusal."""
+        for write in writes:
+            reviewer = self.reviewers.get(write.tool.name)
+            attempt = self.observer.observed.get(write.call.step_key)
+            if reviewer and attempt and (mistake := reviewer.note(write, attempt)):
+                return Trial(step=step, fault=fault, remains=(mistake,), fix=_FIXES["results"].format(write.tool.name))
+        return None
 
     async def _with_fault(self, step: str, point: FaultPoint) -> Trial:
         """Run the conversation with a fault at one write, and revoke whatever has committed nevertheless."""
@@ -329,10 +418,12 @@ class _Checker:
                 played = await self._converse(run)
                 saga_ids.append(played.saga_ids)
                 states.append(await run.injector.state())
-                if played.problem or not played.saga_ids:
+                writes = [write for write in run.injector.writes if write.call.saga_id in played.saga_ids]
+                gap = self._misjudged("all", Fault.OTHER_CUSTOMERS, writes)
+                if gap or played.problem or not played.saga_ids:
                     await run.revoke(list(run.reports))
                     note = f"not tried, since it can't be repeated: {played.problem or 'it makes no call'}"
-                    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(note,))
+                    return gap or Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(note,))
             return await self._revoke_out_of_order(run, _Customers(saga_ids[1], saga_ids[2], states))
 
     async def _revoke_out_of_order(self, run: WatchedRun, customers: _Customers) -> Trial:
@@ -391,10 +482,12 @@ class _Checker:
                 raise
             await injector.clean_up()
 
-    async def _converse(self, run: WatchedRun) -> _Played:
+    async def _converse(self, run: WatchedRun, invalid: ArgumentOverride | None = None) -> _Played:
         """Run the conversation, or the user's functions, and wait until their sagas have ended."""
         self.answers.clear()
-        conversation = Conversation(self.graph, self.context) if self.graph else None
+        if invalid is not None:
+            self.answers.end_with(invalid)
+        conversation = Conversation(self.graph, self.context, self.observer) if self.graph else None
         problem = ""
         try:
             if conversation:

@@ -55,6 +55,7 @@ class Fault(StrEnum):
 
     Attributes:
         NONE: Nothing. The conversation commits, and is then revoked.
+        INVALID_ARGUMENT: The model passes an invalid value, which shows how the tool reports its errors.
         REFUSAL: The provider refuses the call.
         LOST_ANSWER: The call takes effect, but no answer arrives, also not from its probe.
         LATE_REQUEST: The call gets no answer, and reaches the provider after its undo.
@@ -67,6 +68,7 @@ class Fault(StrEnum):
     """
 
     NONE = "none"
+    INVALID_ARGUMENT = "invalid argument"
     REFUSAL = "refusal"
     LOST_ANSWER = "lost answer"
     LATE_REQUEST = "late request"
@@ -79,18 +81,25 @@ class Fault(StrEnum):
 
 
 _OF_WHOLE_RUNS = {Fault.NONE, Fault.EDITED_MEANWHILE, Fault.OTHER_CUSTOMERS}
-FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in _OF_WHOLE_RUNS)
+FAULTS_AT_A_WRITE = tuple(fault for fault in Fault if fault not in {*_OF_WHOLE_RUNS, Fault.INVALID_ARGUMENT})
+
+INVALID_VALUES: dict[type, JsonValue] = {str: "invalid-value", int: -1, float: -1}
+"""What ``Fault.INVALID_ARGUMENT`` passes in place of a value of each type."""
 
 _WITHOUT_ANSWER = {Fault.LOST_ANSWER, Fault.LATE_REQUEST}
 """The faults in which the saga gets no answer to a call."""
 
 
 class FaultPoint(NamedTuple):
-    """Where to inject a fault: at the call of ``tool`` that comes after ``earlier`` other calls of that tool."""
+    """Where to inject a fault: at the call of ``tool`` that comes after ``earlier`` other calls of that tool.
+
+    An invalid argument is injected into the tool's first call, as the ``argument`` with this name.
+    """
 
     fault: Fault
     tool: str = ""
     earlier: int = 0
+    argument: str = ""
 
 
 @dataclass(eq=False)
@@ -191,6 +200,19 @@ class FaultInjector(ToolInterceptor):
             found.update(await self._run_on_worker(write, _effects_of(write)))
         return found
 
+    async def probe_misses(self, write: Write) -> bool:
+        """Whether a tool's own probe denies an effect that the state has shown, and that no later write has touched."""
+        tool = write.tool
+        later = self.writes[self.writes.index(write) + 1 :]
+        is_intact = bool(write.changed) and not any(other.changed & write.changed for other in later)
+        if tool.probe is None or tool.reads_first or not is_intact:
+            return False
+        # An error shows when the undo is verified.
+        with suppress(Exception):
+            probed = await self._run_on_worker(write, tool.probe(write.call, load_recorded(tool.args, write.args)))
+            return probed.answer is ProbeAnswer.NOT_LANDED
+        return False
+
     def restore_tools(self) -> None:
         """Restore the sagas' tools and undo contexts, which the process drops after a commit or a simulated kill."""
         for restore in self._restorers:
@@ -275,7 +297,10 @@ class FaultInjector(ToolInterceptor):
 
         self.target = write
         fault = self.point.fault
-        if fault is Fault.REFUSAL:
+        if fault is Fault.INVALID_ARGUMENT and (accepted := await self._deliver_invalid(write, run)):
+            await _cancel_saga_of(write)
+            return accepted
+        if fault in {Fault.REFUSAL, Fault.INVALID_ARGUMENT}:
             self._stop_model()
             # A graph may handle a refusal and continue. The cancel makes sure that the undos run.
             await _cancel_saga_of(write)
@@ -308,6 +333,8 @@ class FaultInjector(ToolInterceptor):
         """Whether this write gets the fault now. The fault is injected once, so a retry of the target gets none."""
         if self.target is not None:
             return False
+        if self.point.fault is Fault.INVALID_ARGUMENT:
+            return write.tool.name == self.point.tool and write.args.get(self.point.argument) in INVALID_VALUES.values()
         is_named = write.tool.name == self.point.tool and write.earlier == self.point.earlier
         return is_named and write.can_have(self.point.fault)
 
@@ -318,6 +345,17 @@ class FaultInjector(ToolInterceptor):
         write.result = output.result or write.result
         write.call = write.call.model_copy(update={"snapshot": output.snapshot or write.call.snapshot})
         return output
+
+    async def _deliver_invalid(self, write: Write, run: _RunActivity) -> object | None:
+        """Deliver a call with an invalid argument, and return its output if the provider has accepted it after all.
+
+        Any other answer is replaced by a refusal. The saga might otherwise probe the call until its deadline.
+        """
+        with suppress(Exception):
+            output = cast("StepOutput", await self._deliver(write, run, write.changed))
+            if write.changed or output.pending:
+                return output
+        return None
 
     async def _undo_before_call(self, write: Write) -> None:
         """Stage a late request. For the provider, an undo that is sent early is the same as a call that is late."""

@@ -41,6 +41,7 @@ def _words(text: str) -> frozenset[str]:
 _FACTS = _words(
     "amount balance cents charged cost costs count credit days debit discount due eur fee gbp guests items left limit "
     "nights paid percent price qty quantity rate refunded score seats spent stock sum tax total units usd "
+    "adults available capacity duration minutes party people remaining size "
     "error exit http outcome state status"
 )
 """Words that mark an adjacent value as a quantity or an outcome, which must not change between runs."""
@@ -109,6 +110,22 @@ class Replacements:
             if not self._learn_token(token, new_value, tool):
                 is_same = False
         return is_same
+
+    def is_same_result(self, recorded: JsonValue, current: JsonValue, args: tuple[JsonValue, JsonValue]) -> bool:
+        """Return whether a tool's two results match, apart from ids and times. ``args`` are those of the two calls.
+
+        ``learn`` takes a bare number or a date for a generated value. But one that echoes an argument has to stay.
+        """
+        if not Replacements(self._volatile.pattern).learn(recorded, current):
+            return False
+        old_args, new_args = self._without_volatile(*args)
+        echoed = set(_TOKEN.findall(old_args)) & set(_TOKEN.findall(new_args))
+        old_text, new_text = self._without_volatile(recorded, current)
+        for token, new_value in zip(_tokens(_TOKEN.split(old_text)), _TOKEN.findall(new_text), strict=True):
+            may_be_id_by_chance = len(token.text) <= _SHORT and bool(token.words & _ID_WORDS)
+            if token.text != new_value and token.text in echoed and not may_be_id_by_chance:
+                return False
+        return True
 
     def _learn_token(self, token: _Token, new_value: str, tool: str) -> bool:
         """Pair a recorded token with its current value if it is generated. Return False if it has really changed."""

@@ -21,7 +21,7 @@ from typing_extensions import override
 from countermand.saga.audit.entries import Salted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
+from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, Replacement, SagaReport
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import ModelBudgets, Usage
@@ -315,6 +315,7 @@ class EndRequest(ClientRequest):
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
     advice: str = Field(default="", exclude_if=not_)
+    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=not_)
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 
@@ -331,11 +332,12 @@ class Ended(Frozen):
 class Reply(Frozen):
     """The result of a request, or why there is none.
 
-    ``repeated``: the result is an earlier call's (``once_per``).
+    ``repeated``: the result is an earlier call's (``once_per``). ``invalid_id``: the error is an ``InvalidId``.
     """
 
     result: JsonObject | None = None
     error: str = ""
+    invalid_id: bool = Field(default=False, exclude_if=not_)
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)

@@ -48,7 +48,7 @@ from countermand.saga.driven.model_log import ModelLog
 from countermand.saga.driven.questions import Questions, refusal_after_answer
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.journal import repeated_steps
-from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
+from countermand.saga.model.errors import InvalidId, SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.in_workflow import uninterrupted, wait_until
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, PendingStep, SagaState, can_go_forward
 from countermand.saga.model.toolset import served_tools
@@ -130,6 +130,7 @@ class ApplicationSaga:
         if not end.commit:
             raise SagaFailed(Cause(kind=end.kind, message=end.reason or "the client rolled it back", advice=end.advice))
         self._saga.note_answer(end.answer)
+        self._saga.note_replacements(end.replacements)
         if end.reason:
             # The run has returned with a gap in its work, such as an agent that stopped early, and its ``rollback``
             # option keeps the effects. Nothing is undone, but the saga ends as ``kept``, and not as ``committed``.
@@ -478,17 +479,19 @@ class ApplicationSaga:
 
         result = None
         problem = ""
+        invalid_id = False
         with self._lease.serving():
             try:
                 result = await self._run(request, state)
             except ToolError as error:
                 problem = error.for_model(request.tool)
+                invalid_id = isinstance(error, InvalidId)
             except SagaFailed as error:
                 problem = error.cause.for_customer(workflow.info().workflow_id).message
         self._lease.renew()
         is_ending = self._saga.stopping or self._end is not None
         if not is_ending:
-            return Reply(result=result, error=problem)
+            return Reply(result=result, error=problem, invalid_id=invalid_id)
 
         # The call's result means nothing until it is known whether the saga commits.
         ended = await asyncio.shield(self._ended)

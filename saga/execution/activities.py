@@ -31,7 +31,13 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.evidence import check_environment, judge_restore, undo_on_evidence, verified_undo
+from countermand.saga.execution.evidence import (
+    check_environment,
+    finds_effect,
+    judge_restore,
+    undo_on_evidence,
+    verified_undo,
+)
 from countermand.saga.execution.results import (
     Unrecordable,
     failure_of,
@@ -71,6 +77,7 @@ from countermand.saga.model.errors import (
     NotStarted,
     PartlyDone,
     PresumedRefusal,
+    ReturnedRefusal,
     ToolRefused,
     ToolUnavailable,
     UndoConflict,
@@ -112,6 +119,9 @@ _ERROR_BYTES = 4_000
 
 _READ_AFTER_WITHIN = timedelta(seconds=10)
 """How long the answer to a call waits for the read of its object."""
+
+_CONFIRM_WITHIN = timedelta(seconds=5)
+"""How long each of the two probes may take that confirm a returned refusal. They share their call's activity."""
 
 _RECORD_WITHIN = 2
 """Seconds that an undo waits for its saga's record."""
@@ -166,7 +176,13 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
                 return StepOutput(result=None, attempt=call.attempt, failure=failure)
 
         async with _tool_errors(), heartbeats():
-            output = await _answer_of(tool, call, load(tool.args, step.args), pipeline, is_repeat=step.repeated)
+            args = load(tool.args, step.args)
+            # After an unanswered attempt, the saga itself probes a call that is refused.
+            needs_confirmation = tool.returns_refusals and tool.probe is not None and not step.repeated
+            if needs_confirmation:
+                output = await _confirmed_answer_of(tool, call, args, pipeline)
+            else:
+                output = await _answer_of(tool, call, args, pipeline, is_repeat=step.repeated)
 
         # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
         if tool.tracking is None or output.result is None or output.failure is not None:
@@ -175,6 +191,35 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
         return StepOutput(result=output.result, attempt=call.attempt, snapshot=snapshot)
 
     return forward
+
+
+async def _confirmed_answer_of(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
+    """Make an attempt, and accept a refusal that it returns only if the probe finds no new effect.
+
+    The probe also looks before the call. Otherwise "already booked" would make an earlier booking count as this call's.
+    """
+
+    async def finds() -> bool | None:
+        async with pipeline.attempt(AttemptRequest(tool, Operation.PROBE, _CONFIRM_WITHIN, call, has_rate_slot=True)):
+            return await finds_effect(tool, call, args)
+
+    existed_before = False
+    # The probe of a ``restorable`` tool compares with the value from before the call.
+    if not tool.reads_first:
+        with suppress(Exception):  # An outage shows in the call too.
+            existed_before = bool(await finds())
+    try:
+        return await _answer_of(tool, call, args, pipeline, is_repeat=False)
+    except ReturnedRefusal as refusal:
+        if existed_before:
+            raise
+        try:
+            is_found = await finds()
+        except Exception as error:
+            raise ToolUnavailable(f"its probe can't confirm its refusal: {as_one_line(error)}") from error
+        if is_found:
+            raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
+        raise
 
 
 async def _answer_of(

@@ -134,27 +134,27 @@ def _with_evidence(undone: Undone, evidence: Evidence) -> UndoOutput:
 
 
 async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
-    """Like ``_finds``, but None if the probe fails or takes over ``within`` seconds. It must not hold up the undo."""
+    """Like ``finds_effect``, but None if the probe fails or takes over ``within`` seconds: the undo can't wait."""
     with suppress(Exception):
         async with asyncio.timeout(within):
-            return await _finds(tool, call, args)
+            return await finds_effect(tool, call, args)
     return None
 
 
 async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
-    """Like ``_finds``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
+    """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
     left = within
     pause = _FIRST_PAUSE
-    found = await _finds(tool, call, args)
+    found = await finds_effect(tool, call, args)
     while found and left > 0:
         await asyncio.sleep(min(pause, left))
         left -= pause
         pause *= 2
-        found = await _finds(tool, call, args)
+        found = await finds_effect(tool, call, args)
     return found
 
 
-async def _finds(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | None:
+async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | None:
     """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
     if tool.probe is None:
         return None

@@ -34,7 +34,16 @@ from countermand.saga.model.in_workflow import uninterrupted
 from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.locks import lock_names
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.reports import LASTING, Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
+from countermand.saga.model.reports import (
+    LASTING,
+    Cause,
+    CauseKind,
+    Compensation,
+    PendingStep,
+    Replacement,
+    SagaReport,
+    SagaState,
+)
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import why_not_served
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Outcome, Principal, SagaOptions, StepContext
@@ -80,6 +89,7 @@ class Executor:
         self.journal = self._ledger.journal
         self._runner = StepRunner(self._ledger)
         self._flaw: Cause | None = None
+        self._replacements: tuple[Replacement, ...] = ()
         self._rollback: asyncio.Task[None] | None = None
         # No other undo, no commit and no new call may overlap with a ``discard``.
         self._undoing = asyncio.Lock()
@@ -129,6 +139,10 @@ class Executor:
     def note_answer(self, answer: JsonObject) -> None:
         """Set the answer that the saga's record keeps for a repeated request."""
         self._ledger.answer = answer
+
+    def note_replacements(self, replacements: tuple[Replacement, ...]) -> None:
+        """Set the refused calls that other calls have replaced, for the report."""
+        self._replacements = replacements
 
     def note_kept_part(self) -> None:
         """Record that the saga continues a run whose earlier calls another saga has kept.
@@ -333,6 +347,7 @@ class Executor:
             pending=self.pending,
             lock_waits=self._ledger.locks.waits,
             steps=tuple(step.report() for step in self.steps),
+            replacements=self._replacements,
             residuals=residuals_of(self.steps) if has_residuals else (),
         )
 

@@ -150,6 +150,7 @@ class Ledger:
             cause=report.cause,
             failed_tool=self._failed_tool(report.cause) if report.cause else None,
             residuals=report.residuals,
+            replacements=report.replacements,
             steps=slim((step.recorded() for step in effects), _RECORD_BYTES),
             started=workflow.info().workflow_start_time,
             # Of two records, the one that was decided later counts. With the present time, this record could replace

@@ -33,7 +33,7 @@ from countermand.saga.history.requests import SAGA_STATE, if_found, quoted
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, Residual, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, Replacement, Residual, SagaState
 from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, Snapshot, StepContext
 
 APPLICATION_SAGA = "ApplicationSaga"
@@ -320,6 +320,7 @@ class ClosedSaga(Frozen):
     cause: Cause | None = None
     failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
     residuals: tuple[Residual, ...] = ()
+    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=not_)
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     started: datetime
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")

@@ -102,6 +102,10 @@ class NotStarted(NotCalled):
     """The call's code has waited too long for a thread or an event loop, and was withdrawn. It is tried again."""
 
 
+class ReturnedRefusal(ToolRefused):
+    """A result that the tool's ``refusals`` match. The tool may have caught an error, so a probe checks it."""
+
+
 class PresumedRefusal(ToolRefused):
     """An error that probably had no effect, though its tool does not declare it a refusal. An undo by key still runs.
 
@@ -145,6 +149,13 @@ class PolicyRefused(ToolRefused):
     def __init__(self, rule: str, reason: str) -> None:
         super().__init__(f"not run: {reason}")
         self.rule = rule
+
+
+class InvalidId(PolicyRefused):
+    """The call has an id that no tool has returned, or that its user does not own. A model may have mistyped it."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__("ownership", reason)
 
 
 class FaultKind(StrEnum):

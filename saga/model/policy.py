@@ -1,5 +1,6 @@
 """``Policy``: what a saga may do, as a value. It travels in start inputs, so a saga keeps the one it began with."""
 
+import re
 from collections.abc import Mapping
 from datetime import timedelta
 from decimal import Decimal
@@ -7,7 +8,7 @@ from itertools import chain
 from operator import not_
 from typing import Annotated, Literal, Self, TypeVar
 
-from pydantic import Field, StringConstraints
+from pydantic import Field, StringConstraints, model_validator
 
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.values import MAX_INTEGER
@@ -18,6 +19,8 @@ _DIGITS = {
     **dict.fromkeys(("bhd", "iqd", "jod", "kwd", "lyd", "omr", "tnd"), 3),
 }
 """Digits of the minor unit, by ISO 4217; all other currencies have two."""
+
+_MONEY_TEXT = re.compile(r"(?P<number>\d{1,3}(,\d{3}){0,5}(\.\d{1,3})?) (?P<currency>[A-Z]{3})")
 
 RuleT = TypeVar("RuleT")
 
@@ -43,10 +46,24 @@ def in_minor_units(amount: Decimal, currency: str) -> Decimal:
 
 
 class Money(Frozen):
-    """An amount in integer minor units of a currency (ISO 4217, lower case), as large as JSON carries exactly."""
+    """An amount in integer minor units of a currency (ISO 4217, lower case), as large as JSON carries exactly.
+
+    Its text, such as ``1,234.50 EUR``, is valid input too. So a result may serialize its amounts in that form, which a
+    language model does not mistake for major units.
+    """
 
     amount: int = Field(ge=0, le=MAX_INTEGER)
     currency: str = Field(pattern=r"^[a-z]{3}$")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_text(cls, value: object) -> object:
+        if not isinstance(value, str) or not (found := _MONEY_TEXT.fullmatch(value)):
+            return value
+        currency = found["currency"].lower()
+        amount = in_minor_units(Decimal(found["number"].replace(",", "")), currency)
+        # A fraction of a minor unit fails the field's validation.
+        return {"amount": amount, "currency": currency}
 
     def __str__(self) -> str:
         return in_major_units(self.amount, self.currency)

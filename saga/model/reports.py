@@ -385,6 +385,27 @@ class PlanLine(Frozen):
     point_of_no_return: bool
 
 
+class Replacement(Frozen):
+    """A refused call that another call has replaced, so that its run could commit without it.
+
+    Attributes:
+        tool: The tool of both calls.
+        refused: The refused call with its arguments, such as ``book(at='7pm')``. It is shortened, and has no secrets.
+        reason: Why it was refused.
+        replaced_by: The successful call, in the same form.
+        changed: The names of the arguments in which the two differ.
+    """
+
+    tool: str
+    refused: Text
+    reason: Text
+    replaced_by: Text
+    changed: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.replaced_by} replaces {self.refused}, which was refused: {self.reason}"
+
+
 class SagaReport(Frozen):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
@@ -394,6 +415,7 @@ class SagaReport(Frozen):
         cause: Why it was rolled back, stopped or kept, if it was.
         cancelled: Whether the cause is a cancellation.
         steps: Its calls, in order.
+        replacements: The refused calls without which it has committed, because other calls have replaced them.
         residuals: The effects that are not known to be gone after it was rolled back, stopped or revoked.
         approvals: The calls that wait for a person's approval now.
         lock_waits: The locks that its steps are waiting for.
@@ -406,6 +428,7 @@ class SagaReport(Frozen):
     cause: Cause | None = None
     cancelled: bool = False
     steps: tuple[StepReport, ...] = ()
+    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=lambda replacements: not replacements)
     residuals: tuple[Residual, ...] = ()
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)

@@ -234,7 +234,7 @@ def causes(error: BaseException, already_handled: BaseException | None) -> Itera
 # The typed fields of errors. Each client has its own names for them.
 
 
-def status_of(error: BaseException) -> int | None:
+def status_of(error: object) -> int | None:
     """The HTTP status that this very error carries, if any. A throttled request to AWS counts as HTTP 429."""
     if str(_field(error, "response", "Error", "Code")) in _AWS_THROTTLING:
         return HTTPStatus.TOO_MANY_REQUESTS.value
@@ -272,7 +272,7 @@ def retry_after_of(error: BaseException, already_handled: BaseException | None =
     return None
 
 
-def is_server_error(error: BaseException) -> bool:
+def is_server_error(error: object) -> bool:
     """Whether this very error has a status of 500 or above."""
     status = status_of(error)
     return status is not None and status >= HTTPStatus.INTERNAL_SERVER_ERROR

@@ -34,7 +34,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import find_earlier
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.conflicts import shown_fields
-from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
+from countermand.saga.model.errors import InvalidId, PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.policy import Policy
@@ -437,7 +437,7 @@ class Guard:
             reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
         elif not call.caller.agent:
             reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
-        raise PolicyRefused("ownership", reason)
+        raise InvalidId(reason)
 
     def _approval_rule(self, call: Call) -> str | None:
         tainted = self.seen.taints(call.tool, call.args, self.policy)

@@ -22,10 +22,12 @@ from temporalio.exceptions import ActivityError
 from countermand.saga.execution.activity_calls import despite_outage
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.activity_inputs import OwnsInput, owns_name
-from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.errors import InvalidId, PolicyRefused
 from countermand.saga.model.in_workflow import despite_late_heartbeats
+from countermand.saga.model.locks import lock_names
 from countermand.saga.model.retries import CALL_TIMEOUT
 from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import kind_of
 from countermand.saga.policy.calls import Call, is_simulated
 
@@ -62,6 +64,23 @@ def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
 def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[FoundId]:
     """Yield each id in a call's arguments."""
     return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids), in_result=False)
+
+
+def named_ids(tools: Iterable[ToolSpec], args: JsonObject) -> Iterator[tuple[str, str]]:
+    """Yield the field and the value of all that says which objects a call is about, whether or not it is checked.
+
+    Args:
+        tools: The tools whose call it may be.
+        args: The call's arguments.
+    """
+    fields = {"id"}
+    for tool in tools:
+        fields.update(tool.trust.argument_ids)
+        if tool.reads_first:
+            # The lock of a ``restorable`` tool names its object.
+            yield from (("lock", name) for name in lock_names(tool.locks, args))
+    for found in _ids_in(args, {field: field for field in fields}, in_result=False):
+        yield found.field, found.value
 
 
 def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str], tools: Collection[ToolSpec]) -> str | None:
@@ -203,7 +222,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
         raise PolicyRefused("ownership", "the owner of its ids could not be checked") from error
     if foreign:
         kind, _, value = foreign.partition("/")
-        raise PolicyRefused("ownership", f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
+        raise InvalidId(f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
 
 
 def _ids_to_confirm(call: Call, *, dry_run: bool) -> list[str]:

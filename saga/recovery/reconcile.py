@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from pydantic import Field
+from pydantic import Field, ValidationError
 from temporalio.client import Client
 
 from countermand.saga.execution.residuals import ResidualsInput
@@ -24,6 +24,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.keys import ParsedKey, parse_call_key, saga_digest
 from countermand.saga.model.options import EffectStatus, ListedEffect
+from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
@@ -302,15 +303,15 @@ def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> bool
 def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _Problem | None:
     """Compare an effect's amount with the step's result: its only field of type ``Money``, or else its ``total``."""
     money_field = tool.money_fields[0] if len(tool.money_fields) == 1 else "total"
-    recorded = (step.result or {}).get(money_field)
-    if effect.amount is None or not isinstance(recorded, dict):
+    try:
+        recorded = Money.model_validate((step.result or {}).get(money_field))
+    except ValidationError:
         return None
 
-    amount = recorded.get("amount")
-    currency = recorded.get("currency")
-    if amount == effect.amount and currency == effect.currency:
+    if effect.amount is None or (recorded.amount == effect.amount and recorded.currency == effect.currency):
         return None
-    return _Problem(FindingKind.AMOUNT_DIFFERS, f"the saga recorded {amount} {currency} in minor units")
+    message = f"the saga recorded {recorded.amount} {recorded.currency} in minor units"
+    return _Problem(FindingKind.AMOUNT_DIFFERS, message)
 
 
 def _missing_effects(

@@ -37,6 +37,7 @@ from countermand.saga.model.reports import (
     Compensation,
     LockWait,
     PendingStep,
+    Replacement,
     Residual,
     SagaReport,
     SagaState,
@@ -75,6 +76,7 @@ class SagaDetail(Frozen):
     cause: Cause | None
     cancelled: bool
     residuals: tuple[Residual, ...]
+    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=not_)
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = ()
     pending: tuple[PendingStep, ...] = ()
@@ -218,6 +220,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         cause=ending.cause if ending else None,
         cancelled=report.cancelled if report else False,
         residuals=ending.residuals if ending else (),
+        replacements=ending.replacements if ending else (),
         pending=report.pending if report else (),
         approvals=report.approvals if report else (),
         lock_waits=report.lock_waits if report else (),
@@ -308,6 +311,7 @@ async def _from_record(client: Client, saga_id: str) -> SagaDetail:
         cause=closed.cause,
         cancelled=closed.cause is not None and closed.cause.kind is CauseKind.CANCELLED,
         residuals=closed.residuals,
+        replacements=closed.replacements,
         steps=closed.steps,
     )
 

@@ -299,10 +299,12 @@ def sql_tool(
             probe=find,
             # The journal provides both: it has one entry for each key, which an early undo takes from its call.
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            # The transaction has committed if the function returns. A row whose ``status`` is "failed" is no error.
+            success=lambda _result: True,
             cost=cost,
             **options,
         )
-        return declare.returning_data().with_preview(transactions.preview)(forward)
+        return declare.with_preview(transactions.preview)(forward)
 
     return decorate
 

@@ -336,6 +336,8 @@ def _show_saga(detail: SagaDetail, tools: Toolset) -> None:
     console.print(table)
 
     _show_notes(detail)
+    for replacement in detail.replacements:
+        console.print(one_line(str(replacement)), soft_wrap=True)
     for wait in detail.lock_waits:
         console.print(one_line(str(wait)), style="yellow")
     for pending in detail.pending:

@@ -1,12 +1,17 @@
-"""Compares the steps and the ending of a replayed run with those in its bundle."""
+"""Compares the steps, the real tools' results and the ending of a replayed run with those in its bundle."""
 
+import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
+
+from pydantic import JsonValue
 
 from countermand.agents.calls.recorder import ToolCall
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.model.values import EXACT_VALUE
 from countermand.testing.replay.bundle import Bundle, BundledStep
 from countermand.testing.replay.player import Player, diff_of
 
@@ -32,6 +37,8 @@ class Comparison:
             return wrong
         if calls := next(self._different_calls(), None):
             return f"{calls}\nNow {self._ending()}. {RECORD_AGAIN}"
+        if result := next(self._different_results(), None):
+            return f"{result}\nIf that value changes from run to run, match it with volatile=. {RECORD_AGAIN}"
         if self.wanted:
             # The saga has reached the wanted state, so the recorded ending does not matter.
             return ""
@@ -90,6 +97,43 @@ class Comparison:
             if outer_tools_ran and not is_made:
                 yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"
 
+    def _different_results(self) -> Iterator[str]:
+        """Describe each result of a real tool that differs from the recorded one in more than ids and times."""
+        if self.wanted not in {None, self.then.state}:
+            # A run that is meant to end differently needs other results for that.
+            return
+        replacements = self.player.replacements
+        for old, new in chain(self._paired_steps(), self._paired_tool_calls()):
+            if old is None or new is None or not self.player.real.includes(old.tool):
+                continue
+            recorded = _result_of(old)
+            current = _result_of(new)
+            if not replacements.is_same_result(recorded, current, (old.args, new.args)):
+                yield f"the result of {old.tool} differs:\n{diff_of(replacements.apply(recorded), current)}"
+
+    def _paired_tool_calls(self) -> Iterator[tuple[ToolCall, ToolCall]]:
+        """Pair the recorded calls that are no steps, such as reads, with the equal calls of the replay, in order."""
+        of_steps = {step.tool for step in self.then.steps}
+        unpaired = list(self.now.runs.tool_calls)
+        for old in self.then.runs.tool_calls:
+            new = next((call for call in unpaired if self._is_same_call(old, call)), None)
+            if new is not None and old.tool not in of_steps:
+                unpaired.remove(new)
+                yield old, new
+
+    def changed_prompts(self) -> list[str]:
+        """Warn of the nodes whose system prompt has changed, since the recorded answers can't show the effect."""
+        recorded = {call.instructions for call in self.then.runs.model_calls}
+        if "" in recorded:
+            # The bundle is older than this field.
+            return []
+        nodes = dict.fromkeys(call.node for call in self.now.runs.model_calls if call.instructions not in recorded)
+        return [
+            f"The system prompt of the node {node!r} has changed since the recording, so its model may now answer "
+            "differently. 'pytest --record-again' records it again."
+            for node in nodes
+        ]
+
     def _compared_part(self, step: BundledStep | None) -> JsonObject | None:
         if step is None:
             return None
@@ -118,6 +162,17 @@ class Comparison:
 
     def _is_same_call(self, old: BundledStep | ToolCall, new: BundledStep | ToolCall) -> bool:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
+
+
+def _result_of(call: BundledStep | ToolCall) -> JsonValue:
+    """What a call has returned, without the encoded copy that keeps its Python types."""
+    if isinstance(call, ToolCall) and call.message is not None:
+        content = call.message.get("content")
+        # As JSON, the order of an object's fields does not matter.
+        with suppress(ValueError):
+            return {"result": json.loads(str(content))}
+        return {"result": content}
+    return {name: value for name, value in (call.result or {}).items() if name != EXACT_VALUE}
 
 
 def _call_of(call: BundledStep | ToolCall | None) -> JsonObject | None:

@@ -89,8 +89,8 @@ class RecordedProviders(ToolInterceptor):
         if handoff and not handoff.detached:
             # The tool's code runs in the graph, where the player answers for it.
             if not is_real:
-                # With ``tracking``, the activity would read the call's object from the real provider.
-                handoff.tool = replace(handoff.tool, tracking=None)
+                # With these two, the activity would read from the real provider.
+                handoff.tool = replace(handoff.tool, tracking=None, returns_refusals=False)
             return await super().around(given, inner)
 
         if not is_real:

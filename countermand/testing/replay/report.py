@@ -18,6 +18,7 @@ class ReplayReport(Frozen):
         residuals: The effects that the saga does not know to be gone.
         difference: The first difference from the bundle; empty if there is none.
         gaps: What is wrong with the undos, such as an effect that is still in the providers' state.
+        warnings: What has changed since the recording, and can't fail a replay: a system prompt.
         untested: What this replay can't show.
     """
 
@@ -28,6 +29,7 @@ class ReplayReport(Frozen):
     residuals: tuple[str, ...] = ()
     difference: str = ""
     gaps: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     untested: tuple[str, ...] = ()
 
     @property
@@ -46,7 +48,7 @@ class ReplayReport(Frozen):
             lines.append(f"The saga ends as {self.state}: {self.message}")
         lines += [f"Residual: {residual}" for residual in self.residuals]
         lines += [f"Failed: {problem}" for problem in self.problems]
-        return "\n".join([*lines, *self.untested])
+        return "\n".join([*lines, *self.warnings, *self.untested])
 
 
 def _line_of(number: int, step: BundledStep) -> str:

@@ -1,6 +1,7 @@
 """Runs the current graph against a bundle, for ``countermand replay run`` and for the fixture ``replay``."""
 
 import os
+import warnings
 from collections.abc import Callable, Collection, Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -49,7 +50,8 @@ def replay_bundle(
     """Run a graph with a bundle's input and model answers, and compare its calls, undos and ending with the bundle.
 
     It runs ``isolated``, on a new thread and store. The fixture ``replay`` calls it, with a path relative to the test.
-    Without ``real`` and ``state``, it tests that the undos are called, but not their code.
+    Without ``real`` and ``state``, it tests that the undos are called, but not their code. The results of real tools
+    must match the recorded ones, apart from ids and times. A system prompt that has changed gives a ``UserWarning``.
 
     Args:
         graph: A wrapped graph, or its name as ``--graph`` takes it. With a name, importing it needs no API key.
@@ -62,7 +64,7 @@ def replay_bundle(
             it. A saga that commits is revoked, so that its undos run too.
         fault: ``TOOL[:KIND]`` or ``STEP[:KIND]``, as ``replay run --fault`` takes it. It needs an ``ending``, since
             the run is compared with the bundle only up to the fault.
-        volatile: A regular expression for arguments that change from run to run, such as today's date.
+        volatile: A regular expression for arguments and results that change from run to run, such as today's date.
         context: The graph's runtime context, if the recorded JSON is not sufficient.
         record: Call the real model and tools instead, and replace the bundle. Ignored with a ``fault``.
 
@@ -95,6 +97,8 @@ def replay_bundle(
     report = blocking(replay.run)(graph)
     if options.record and replay.new_bundle is not None:
         replay.new_bundle.save(path)
+    for warning in report.warnings:
+        warnings.warn(f"{path.name}: {warning}", stacklevel=2)
     if report.problems:
         raise AssertionError(f"{path.name}: " + "\n".join(report.problems)) from replay.error
 
@@ -183,7 +187,9 @@ class Replay:
         now = await make_bundle(watched.client, saga.id, player.recorded, self._bundle.graph)
         # A replay never runs on a worker, so ``now`` says "not served". But its inputs are those of the old bundle.
         self.new_bundle = now.model_copy(update={"served": self._bundle.served})
-        difference = self._difference(now, player, watched.injector)
+        # A new recording replaces the bundle, so it can differ only from the ``ending`` that the test requires.
+        comparison = Comparison(now if self._options.record else self._bundle, now, player, self._options.ending)
+        difference = self._difference(comparison, player, watched.injector)
 
         has_state = self._options.state is not None
         gaps = await find_gaps(watched, player.real) if has_state else []
@@ -196,14 +202,12 @@ class Replay:
             residuals=tuple(residual.message for residual in saga.residuals),
             difference=difference,
             gaps=tuple(gaps),
+            warnings=tuple(comparison.changed_prompts()),
             untested=tuple(describe_untested(watched, player.real, has_state=has_state)),
         )
 
-    def _difference(self, now: Bundle, player: Player, injector: FaultInjector) -> str:
+    def _difference(self, comparison: Comparison, player: Player, injector: FaultInjector) -> str:
         """Describe the first difference between the new run and the bundle; empty if there is none."""
-        # A new recording replaces the bundle, so it can differ only from the ``ending`` that the test requires.
-        then = now if self._options.record else self._bundle
-        comparison = Comparison(then, now, player, self._options.ending)
         if injector.target is not None and not player.unreachable:
             # The fault was injected. After it the run is meant to differ, and to make calls that are not recorded. Only
             # an ``unreachable`` tool is still reported below: the bundle can't answer for it in any run.

@@ -15,11 +15,20 @@ from langchain_core.tools import BaseTool
 from langgraph.graph import END, START, StateGraph
 
 from countermand import Countermand, Limit, Limits, Policy, abort_transaction
-from countermand.agents import SharedState, TurnContext, TurnMiddleware, handoff, next_agent, revoke_transaction
+from countermand.agents import (
+    ReminderMiddleware,
+    SharedState,
+    TurnContext,
+    TurnMiddleware,
+    handoff,
+    next_agent,
+    revoke_transaction,
+)
 from order_desk.cloud import create_load_balancer, provision_cluster
 from order_desk.dns import look_up_domain, register_domain_route
 from order_desk.inventory import quote_order, reserve_stock
 from order_desk.mail import send_confirmation
+from order_desk.order_check import QuoteCheckMiddleware, has_confirmed_quote
 from order_desk.payments import authorize_payment, capture_payment
 from order_desk.stub.model import StubModel
 from order_desk.support import open_ticket, schedule_backups
@@ -39,7 +48,7 @@ def agent(name: str, instructions: str, *tools: BaseTool) -> Any:  # noqa: ANN40
         StubModel(),
         [*tools, abort_transaction],
         system_prompt=f"{instructions}\n{SAGA_RULES}",
-        middleware=[TurnMiddleware()],
+        middleware=[TurnMiddleware(), QuoteCheckMiddleware(), ReminderMiddleware(is_confirmed=has_confirmed_quote)],
         name=name,
     )
 
@@ -48,7 +57,7 @@ concierge = agent(
     "concierge",
     "You are the concierge of a company that sells hosted environments. Take the customer's order, ask for missing "
     "details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Only when "
-    "the customer has confirmed the quote: reserve_stock, then hand over to billing. When the customer cancels an "
+    "the customer has confirmed the quote: call reserve_stock, then transfer_to_billing. When the customer cancels an "
     "order that was placed, call revoke_transaction. For its cluster, you can also schedule_backups and open_ticket. "
     "Each of those turns is a transaction too, and revoke_transaction undoes the latest first.",
     quote_order,
@@ -61,14 +70,15 @@ concierge = agent(
 )
 billing = agent(
     "billing",
-    "You are billing. The customer has confirmed a quote: authorize_payment for it, then hand over to infrastructure.",
+    "You are billing. The customer has confirmed a quote: call authorize_payment for it, then "
+    "transfer_to_infrastructure.",
     authorize_payment,
     handoff("infrastructure", ["provision_cluster", "create_load_balancer", "register_domain_route"]),
 )
 infrastructure = agent(
     "infrastructure",
     "You are infrastructure. For the confirmed quote: provision_cluster, create_load_balancer once for each load "
-    "balancer ordered, register_domain_route. Then hand over to fulfilment.",
+    "balancer ordered, register_domain_route. Then call transfer_to_fulfilment.",
     provision_cluster,
     create_load_balancer,
     register_domain_route,

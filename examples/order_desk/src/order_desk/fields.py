@@ -2,7 +2,12 @@
 
 from typing import Annotated
 
-from pydantic import StringConstraints
+from pydantic import PlainSerializer, StringConstraints
+
+from countermand import Money
+
+Price = Annotated[Money, PlainSerializer(str, return_type=str, when_used="json")]
+"""An amount that a model reads as "67.00 USD". Given 6700 cents, a model told its customer $6,700."""
 
 Identifier = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_.:-]{1,80}$")]
 """The id of a provider's resource."""

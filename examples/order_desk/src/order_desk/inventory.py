@@ -18,7 +18,7 @@ from countermand import (
 )
 from countermand.tools import ListedEffect
 from order_desk import client
-from order_desk.fields import HostName, Identifier
+from order_desk.fields import HostName, Identifier, Price
 from order_desk.world.models import inventory as wire
 from order_desk.world.models.common import Page, UndoResult
 
@@ -42,7 +42,7 @@ class QuoteLine(Frozen):
 
     item: str
     quantity: int
-    price: Money
+    price: Price
 
 
 class Quote(Frozen):
@@ -51,7 +51,7 @@ class Quote(Frozen):
     quote_id: Identifier
     order: QuoteOrder
     lines: tuple[QuoteLine, ...]
-    total: Money
+    total: Price
 
 
 class Reservation(Frozen):

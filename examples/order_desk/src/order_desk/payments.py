@@ -8,7 +8,7 @@ from pydantic import Field
 from countermand import Cost, Execution, Frozen, Guarantees, Money, Monitoring, Probed, StepContext, Undone, compensable
 from countermand.tools import EffectStatus, ListedEffect, derive_key
 from order_desk import client
-from order_desk.fields import Identifier
+from order_desk.fields import Identifier, Price
 from order_desk.inventory import find_quote, quote_total
 from order_desk.world.models import payments as wire
 from order_desk.world.models.common import Page, UndoResult
@@ -27,7 +27,7 @@ class Payment(Frozen):
 
     payment_id: Identifier
     status: str
-    total: Money
+    total: Price
 
 
 async def void_or_refund_payment(call_key: str, undo_key: str) -> Undone:

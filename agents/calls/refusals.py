@@ -1,0 +1,130 @@
+"""Decides which successful call replaces a refused one, so that the run can commit without the refused call.
+
+A second call of a tool may make up for the first, or may be another request. So it replaces the first only for one of
+these reasons::
+
+    refused                successful             reason
+    book(at="7pm")         book(at="19:00")       a correction: the run's first write, after its model read the refusal
+    book("Ritz")           book("Plaza")          the tool declares ``alternatives=["hotel"]``
+    refund("pi_l")         refund("pi_1")         the policy has refused a mistyped id
+    invite("old@…")        invite("new@…")        a reviewer has edited the same call into the successful one
+
+Only the first is a guess. It is allowed because no earlier step can depend on the refused call, and the report lists
+every replacement. A second try with the same arguments, or after invalid ones, is no replacement: see ``CallMemo``.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from langchain_core.messages import ToolMessage
+
+from countermand.agents.calls.entries import CallSite, Entry, fingerprint_of
+from countermand.saga.model.reports import Replacement
+from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.model.wording import as_one_line, without_detail
+from countermand.saga.policy.ownership import named_ids
+from countermand.tools.declaration import Declaration
+
+
+class _Match(NamedTuple):
+    """A refused call, and the call that replaces it, if any does."""
+
+    refused: Entry
+    replaced_by: Entry | None
+
+
+def unresolved_refusals(entries: Sequence[Entry]) -> list[Entry]:
+    """Return the refused calls that no other call has replaced."""
+    return [match.refused for match in _match_refusals(entries) if match.replaced_by is None]
+
+
+def replacements_in(entries: Sequence[Entry]) -> tuple[Replacement, ...]:
+    """Describe the refused calls that another call has replaced, for the report."""
+    return tuple(
+        Replacement(
+            tool=refused.tool,
+            refused=refused.shown,
+            reason=as_one_line(without_detail(refused.refusal).removeprefix(f"{refused.tool}: ")),
+            replaced_by=success.shown,
+            changed=tuple(sorted(refused.differences(success))),
+        )
+        for refused, success in _match_refusals(entries)
+        if success is not None
+    )
+
+
+def _match_refusals(entries: Sequence[Entry]) -> list[_Match]:
+    """Match each refused call with the most similar call that can replace it."""
+    # A call that is still running counts, so that an irreversible alternative is not refused for the very refusal that
+    # it would replace.
+    successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
+    replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
+    matches: list[_Match] = []
+
+    for refusal in entries:
+        if not refusal.is_refused:
+            continue
+        candidates = [each for each in successes if _can_replace(each, refusal, replaced[each.identity])]
+        closest = _most_similar(candidates, refusal)
+        if closest is not None:
+            replaced[closest.identity].append(refusal)
+        matches.append(_Match(refusal, closest))
+    return matches
+
+
+def _can_replace(success: Entry, refusal: Entry, already_replaced: Sequence[Entry]) -> bool:
+    """Whether a successful call replaces a refused one, in addition to those that it has replaced."""
+    if not refusal.args:
+        # A call with invalid arguments is superseded by the next try.
+        return False
+    if success.tool == refusal.tool and success.edited_from == refusal.args:
+        return True
+    if refusal.identity not in success.after:
+        # The call was made before that refusal or in parallel with it, or is one of another tool.
+        return False
+    # One booking can end a chain of tries: Ritz, then Savoy, then Plaza. It can't replace two parallel bookings.
+    if not all(earlier.identity in refusal.after for earlier in already_replaced):
+        return False
+
+    is_correction = refusal.identity in success.corrects and refusal.ids <= success.ids
+    is_alternative = refusal.differences(success) <= success.may_differ
+    return is_correction or is_alternative or refusal.has_invalid_id
+
+
+def _most_similar(candidates: Sequence[Entry], call: Entry) -> Entry | None:
+    return min(candidates, key=lambda candidate: len(call.differences(candidate)), default=None)
+
+
+# Corrections.
+
+
+def allows_corrections(tool: ToolSpec, declared: Declaration) -> bool:
+    """Whether a wrong guess would be cheap: the tool has an undo and no price. ``alternatives`` replaces the guess."""
+    return declared.alternatives is None and tool.effect is Effect.COMPENSABLE and tool.price is None
+
+
+def correctable_by(call: Entry, site: CallSite, entries: Sequence[Entry]) -> tuple[str, ...]:
+    """Return the identities of the refusals that a new call's model has read, unless another write has come first."""
+    for other in entries:
+        is_write = (other.done or other.running) and not other.superseded
+        if is_write and not _are_in_same_superstep(other, call):
+            return ()
+    answered = {message.tool_call_id for message in site.messages if isinstance(message, ToolMessage)}
+    return tuple(each.identity for each in entries if each.identity in call.after and answered & set(each.call_ids))
+
+
+def _are_in_same_superstep(one: Entry, other: Entry) -> bool:
+    """Whether two calls may be those of one message, which start in any order."""
+    if not one.position or not other.position:
+        return one is other
+    return one.position[:-1] == other.position[:-1] and one.position[-1].shares_superstep(other.position[-1])
+
+
+def digests_of_ids(tools: Sequence[ToolSpec], args: JsonObject) -> frozenset[str]:
+    """Digest the ids in a call's arguments, without case and punctuation: ``#W12`` is the same order as ``w12``."""
+    digests: set[str] = set()
+    for field, value in named_ids(tools, args):
+        letters_and_digits = "".join(filter(str.isalnum, value.casefold()))
+        digests.add(fingerprint_of({field: letters_and_digits})[-8:])
+    return frozenset(digests)

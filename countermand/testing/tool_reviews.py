@@ -1,0 +1,202 @@
+"""Says how each tool of a ``check`` fares under faults, and which lines its declaration lacks.
+
+``check`` can't read a tool's code, so it learns how the tool reports errors by provoking some. It passes an invalid
+value for one argument at a time, and repeats a conversation whose slot is then taken. If the providers' state has not
+changed, the call has failed without an effect, and the declaration should say so::
+
+    book(at="19:00")           "Booked for 19:00"       the state changes      a success
+    book(at="invalid-value")   "That is not a time"     it does not            a refusal, yet it counts as a success
+"""
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import StrEnum
+
+from typing_extensions import override
+
+from countermand.agents.calls.recorder import Recorder
+from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.retries import PROBE_LAG
+from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.types import Frozen, StepContext
+from countermand.testing.answers import NotRecorded
+from countermand.testing.faults import Write
+from countermand.testing.result_patterns import SeenResult, refusal_function, success_function, with_unexpected_error
+from countermand.tools.adapters.saga_tool import Definition, Invocation, check_result, content_of
+from countermand.tools.results import is_sentence
+
+
+class FaultOutcome(StrEnum):
+    """How a run ends that meets a transient fault once."""
+
+    COMPLETES = "completes"
+    ROLLS_BACK = "rolls back"
+    NEEDS_PERSON = "needs a person"
+
+
+class ToolReview(Frozen):
+    """What a tool's declaration means for a run, and what to add to it.
+
+    Attributes:
+        tool: The tool's name.
+        rejected_request: The outcome of a refused connection, HTTP 429 or HTTP 503.
+        lost_answer: That of a call which takes effect, and whose answer does not arrive.
+        lost_request: That of a call which times out without an effect.
+        additions: Lines of Python for its decorator, and comments.
+    """
+
+    tool: str
+    rejected_request: FaultOutcome
+    lost_answer: FaultOutcome
+    lost_request: FaultOutcome
+    additions: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class ObservedAttempt:
+    """What the code of a declared tool has returned, or else the ``error`` that it has raised."""
+
+    definition: Definition
+    seen: SeenResult
+    error: Exception | None = None
+
+    @property
+    def meaning(self) -> ToolError | None:
+        """What the declaration makes of the attempt; None for a success."""
+        declared = self.definition.declared
+        if self.error is not None:
+            return declared.error_rules().judge(self.error)
+        try:
+            check_result(self.seen.result, self.seen.args, self.definition.results, declared)
+        except ToolError as meaning:
+            return meaning
+        except Exception as error:  # noqa: BLE001 - a function in ``refusals`` does not fit the result
+            return ToolError(str(error))
+        return None
+
+
+class AttemptObserver(Recorder):
+    """Keeps the last attempt at each step of a run, by the step's key."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.observed: dict[str, ObservedAttempt] = {}
+
+    @override
+    @contextmanager
+    def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+        definition = invocation.tool.definition
+        key = step.step_key if step else ""
+        returned: list[object] = []
+        try:
+            yield returned
+        except Exception as error:
+            self.observed[key] = ObservedAttempt(definition, SeenResult(None, invocation.chosen), error)
+            raise
+        self.observed[key] = ObservedAttempt(definition, SeenResult(returned[0], invocation.chosen))
+
+
+@dataclass
+class ToolReviewer:
+    """Collects what the runs of a check show of one tool.
+
+    Attributes:
+        first: Its first write, in the run without a fault.
+        success: That write's attempt; None if the tool's code runs on a worker, where nothing observes it.
+        failures: Its attempts that have had no effect.
+        needs_checkpointer: Whether it has asked for an approval, and its graph has no checkpointer for that.
+    """
+
+    first: Write
+    success: ObservedAttempt | None
+    failures: list[ObservedAttempt] = field(default_factory=list[ObservedAttempt])
+    needs_checkpointer: bool = False
+
+    def note(self, write: Write, attempt: ObservedAttempt) -> str:
+        """Note an attempt that may have failed. Returns how the declaration misjudges it, if that can be repaired."""
+        has_no_effect = bool(self.first.changed) and not write.changed
+        if self.success is None or not has_no_effect or isinstance(attempt.error, NotRecorded):
+            return ""
+        meaning = attempt.meaning
+        looks_like_success = meaning is None and success_function(self.success.seen, [attempt.seen]) is None
+        if looks_like_success or isinstance(meaning, StillPending):
+            return ""
+
+        self.failures.append(attempt)
+        if meaning is None:
+            return "a call without an effect counts as a success"
+        if isinstance(meaning, ToolRefused) or self._refusal_for(attempt) is None:
+            return ""
+        return "a call without an effect counts as unknown"
+
+    def review(self, recovery_timeout: timedelta) -> ToolReview:
+        """Describe the tool, for runs that wait this long for a fault to pass."""
+        tool = self.first.tool
+        lag = tool.guarantees.late_calls_within
+        rejected = _outcome_without_effect(tool, PROBE_LAG if lag is None else lag, recovery_timeout)
+        can_find_call = tool.repeatable or tool.probe is not None
+        return ToolReview(
+            tool=tool.name,
+            rejected_request=FaultOutcome.COMPLETES if tool.guarantees.single_write else rejected,
+            lost_answer=FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool),
+            lost_request=_outcome_without_effect(tool, tool.late_window, recovery_timeout),
+            additions=(*self._lines_for_results(), *self._lines_for_faults()),
+        )
+
+    def _lines_for_results(self) -> Iterator[str]:
+        if self.success is None:
+            return
+        declared = self.success.definition.declared
+        returned = [failure.seen for failure in self.failures if failure.error is None]
+        raises_its_errors = bool(self.failures) and not returned
+        may_return_errors = returned or (is_sentence(content_of(self.success.seen.result)) and not raises_its_errors)
+        if declared.success is None and may_return_errors and (source := success_function(self.success.seen, returned)):
+            yield f"success={source},"
+
+        undeclared = [failure for failure in self.failures if not isinstance(failure.meaning, ToolRefused)]
+        if refusals := [*dict.fromkeys(filter(None, map(self._refusal_for, undeclared)))]:
+            yield "# Check in its code that these come only before its write, and add its other refusals."
+            yield f"refusals=[{', '.join(refusals)}],"
+        elif self.first.tool.probe is None and self._refuses_any_error(returned):
+            yield "# Its refusals match any error, also one after its write. Match each refusal's own words."
+
+    def _refusal_for(self, failure: ObservedAttempt) -> str | None:
+        """The member of ``refusals`` that covers a failure; None if any would cover too much."""
+        if failure.error is None:
+            return refusal_function(failure.seen, self.success.seen) if self.success else None
+        kind = failure.definition.declared.error_rules().type_to_declare(failure.error)
+        return kind.__name__ if kind else None
+
+    def _refuses_any_error(self, returned: Sequence[SeenResult]) -> bool:
+        if self.success is None:
+            return False
+        refusals = self.success.definition.declared.refusals
+        unexpected = (with_unexpected_error(seen.result) for seen in returned)
+        return any(refusals.include_result(result, has_success_check=True) for result in unexpected)
+
+    def _lines_for_faults(self) -> Iterator[str]:
+        tool = self.first.tool
+        if not tool.repeatable and tool.probe is None:
+            yield "# Look the call up: return what it would have returned, or None if it had no effect."
+            yield f"probe=lambda {', '.join(self.first.args)}: ...,"
+        if not tool.repeatable and tool.guarantees.late_calls_within is None:
+            yield "# How late can a request still take effect? A lost one is resent after that time."
+            yield "guarantees=Guarantees(late_calls_within=timedelta(seconds=...)),"
+        if self.needs_checkpointer:
+            yield "# Its approval fails a run of invoke(). Give the graph a checkpointer, or lift the approval."
+            yield 'approval="never",'
+
+
+def _outcome_without_effect(tool: ToolSpec, wait: timedelta, recovery_timeout: timedelta) -> FaultOutcome:
+    """The outcome of an attempt without an effect, which a probe proves after this wait (``ForwardRecovery``)."""
+    if tool.repeatable or (tool.may_resend_after_probe and wait < recovery_timeout):
+        return FaultOutcome.COMPLETES
+    return _outcome_of_giving_up(tool)
+
+
+def _outcome_of_giving_up(tool: ToolSpec) -> FaultOutcome:
+    can_rule_out_effect = tool.probe is not None or (tool.undo is not None and tool.undoes_by_key)
+    return FaultOutcome.ROLLS_BACK if can_rule_out_effect else FaultOutcome.NEEDS_PERSON

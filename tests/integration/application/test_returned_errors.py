@@ -1,0 +1,146 @@
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false
+"""A tool that returns its errors never gets a false report from ``success=`` or from an obvious ``refusals=``."""
+
+from collections.abc import Generator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+
+from countermand import Countermand, Guarantees, SagaRolledBack, SagaState, compensable
+from tests.support.own_graphs import GO, Scripted, simulated_settings
+from tests.support.providers.flaky_api import WINDOW, FlakyApi, RequestFault, flaky_api
+
+SOON = Guarantees(late_calls_within=timedelta(milliseconds=50))
+ANY_ERROR = [lambda result: "error" in result]
+
+
+@pytest.fixture
+def api() -> Generator[FlakyApi]:
+    with flaky_api() as running:
+        yield running
+
+
+def state_of(sagas: Countermand, tool: Any, *names: str) -> SagaState:
+    agent = sagas.wrap(create_agent(Scripted(script=[f"{tool.name}:{name}" for name in names]), [tool]))
+    try:
+        report = sagas.report(agent.invoke(GO))
+    except SagaRolledBack as rolled_back:
+        report = rolled_back.report
+    assert report is not None
+    return report.state
+
+
+@pytest.mark.parametrize(
+    ("returned", "state"),
+    [
+        ({"booking": 7}, SagaState.COMMITTED),
+        ({"booking": 7, "status": "failed"}, SagaState.COMMITTED),
+        ("Sorry, we are full.", SagaState.COMPENSATED),
+        ("Hmm, that did not work.", SagaState.NEEDS_ATTENTION),
+        (None, SagaState.NEEDS_ATTENTION),
+    ],
+)
+def test_a_result_is_a_success_or_a_refusal_only_if_that_is_declared(
+    sagas: Countermand, returned: object, state: SagaState
+) -> None:
+    @compensable(
+        undo=lambda: None, success=lambda result: result["booking"], refusals=[lambda result: result.endswith("full.")]
+    )
+    def book(what: str) -> object:
+        del what
+        return returned
+
+    assert state_of(sagas, book, "table") is state
+
+
+def test_a_function_in_refusals_does_not_make_another_error_a_success(sagas: Countermand) -> None:
+    @compensable(undo=lambda: None, refusals=[lambda result: result == "Sold out."])
+    def book(what: str) -> str:
+        return f"Error: the {what} could not be saved"
+
+    assert state_of(sagas, book, "table") is SagaState.NEEDS_ATTENTION
+
+
+@pytest.mark.parametrize("fault", ["answer lost", "500 after", "503 after", "request lost", "refused"])
+@pytest.mark.parametrize("has_probe", [False, True])
+def test_a_fault_that_a_tool_catches_is_no_refusal(
+    sagas: Countermand, api: FlakyApi, fault: RequestFault, *, has_probe: bool
+) -> None:
+    def probe(what: str) -> dict[str, str] | None:
+        return {"saved": what} if api.get(what) == "new" else None
+
+    @compensable(
+        undo=lambda what: api.post(what, "old"),
+        probe=probe if has_probe else None,
+        refusals=ANY_ERROR,
+        guarantees=WINDOW,
+    )
+    def save(what: str) -> dict[str, str]:
+        try:
+            return {"saved": api.post(what)}
+        except Exception as error:  # noqa: BLE001 - as many tools do
+            return {"error": str(error)}
+
+    api.faults["a"] = [fault]
+    state = state_of(sagas, save, "a")
+
+    if has_probe:
+        assert (state, api.drain()) == (SagaState.COMMITTED, {"a": 1})
+    else:
+        assert state is SagaState.NEEDS_ATTENTION
+
+
+@pytest.mark.parametrize(
+    ("what", "state", "tables"),
+    [
+        ("written", SagaState.COMMITTED, {"taken", "written"}),
+        ("closed", SagaState.COMPENSATED, {"taken"}),
+        ("taken", SagaState.COMPENSATED, {"taken"}),
+    ],
+)
+def test_a_probe_confirms_a_returned_refusal_and_claims_no_earlier_effect(
+    sagas: Countermand, what: str, state: SagaState, tables: set[str]
+) -> None:
+    booked = {"taken"}
+
+    def cancel(what: str) -> None:
+        booked.discard(what)
+
+    @compensable(undo=cancel, probe=lambda what: what in booked, refusals=ANY_ERROR, guarantees=SOON)
+    def book(what: str) -> dict[str, str]:
+        if what == "written":
+            booked.add(what)
+        return {"error": "that did not work"}
+
+    assert (state_of(sagas, book, what), booked) == (state, tables)
+
+
+@pytest.mark.parametrize(
+    ("returned", "options", "warnings"),
+    [
+        ("Booked for you.", {}, 1),
+        ("Booked for you.", {"success": len}, 0),
+        ("Booked for you.", {"refusals": [LookupError]}, 0),
+        ("bk_17", {}, 0),
+    ],
+)
+@pytest.mark.nightly
+def test_development_warns_once_of_text_that_may_be_an_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, returned: str, options: dict[str, Any], warnings: int
+) -> None:
+    @compensable(undo=lambda: None, **options)
+    def book(what: str) -> str:
+        del what
+        return returned
+
+    with Countermand(name="development") as embedded:
+        state_of(embedded, book, "table", "room")
+    with Countermand(name="production", settings=simulated_settings(tmp_path)) as configured:
+        state_of(configured, book, "table")
+
+    assert sum(message.startswith("book returns text") for message in caplog.messages) == warnings

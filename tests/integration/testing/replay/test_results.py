@@ -1,0 +1,59 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false
+"""A replay notices a real tool's other result, and a changed prompt."""
+
+import uuid
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Countermand, compensable
+from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
+from countermand.testing.replay.run import replay_bundle
+from tests.integration.testing.replay.recording import recorded
+
+STEPS = (
+    ScriptStep(calls=(ScriptCall(tool="quote"),)),
+    ScriptStep(calls=(ScriptCall(tool="book", args={"day": "2027-01-05", "covers": 2}),)),
+    ScriptStep(say="Booked."),
+)
+
+
+def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book tables.") -> Any:  # noqa: ANN401 - a graph
+    def quote() -> dict[str, object]:
+        """Quote the deposit."""
+        return {"price": bugs.get("price", 20)}
+
+    @compensable(undo=lambda: None)
+    def book(day: str, covers: int) -> dict[str, object]:
+        generated = {"booking_id": uuid.uuid4().hex, "created_at": datetime.now(UTC).isoformat()}
+        return {"day": bugs.get("day", day), "covers": bugs.get("covers", covers), **generated}
+
+    tools: list[Callable[..., object] | Any] = [quote, book]
+    agent = create_agent(ScriptedModel(steps=STEPS), tools, system_prompt=prompt, checkpointer=InMemorySaver())
+    return sagas.wrap(agent)
+
+
+async def test_a_real_result_may_differ_only_in_ids_and_times(sagas: Countermand) -> None:
+    bugs: dict[str, object] = {}
+    graph = diner(sagas, bugs)
+    path = await recorded(sagas, graph, "A table")
+    replay_bundle(graph, path, real=["*"])
+
+    for tool, field, value in [("book", "covers", 3), ("book", "day", "2027-01-06"), ("quote", "price", 30)]:
+        bugs.clear()
+        bugs[field] = value
+        with pytest.raises(AssertionError, match=f"the result of {tool} differs"):
+            replay_bundle(graph, path, real=["*"])
+
+
+async def test_a_changed_prompt_gives_a_warning_and_another_date_does_not(sagas: Countermand) -> None:
+    path = await recorded(sagas, diner(sagas, {}, "Book tables. It is 2027-01-01 09:30."), "A table")
+
+    replay_bundle(diner(sagas, {}, "Book tables. It is 2027-02-03 17:45."), path)
+    with pytest.warns(UserWarning, match="The system prompt of the node 'model' has changed"):
+        replay_bundle(diner(sagas, {}, "Never book tables. It is 2027-01-01 09:30."), path)
