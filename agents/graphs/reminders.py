@@ -58,8 +58,8 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
     Example::
 
         reminders = ReminderMiddleware(is_confirmed=lambda messages: True)  # The request itself is the order.
-        agent = create_agent(model, [book_flight, book_hotel], middleware=[reminders])
-        agent = sagas.wrap(agent, policy=Policy(all_or_none=(("book_flight", "book_hotel"),)))
+        agent = create_agent(model, [book_flight], middleware=[reminders])
+        agent = sagas.wrap(agent, policy=Policy(all_or_none=(("book_flight", "charge_card"),)))
     """
 
     def __init__(self, *, is_confirmed: Callable[[Sequence[AnyMessage]], bool], max_reminders: int = 3) -> None:
@@ -199,7 +199,7 @@ def _reminders_since_progress(messages: Sequence[AnyMessage], grouped: Collectio
 def _hidden_from_stream() -> Generator[None]:
     """Keep the body's model calls out of the ``messages`` stream. LangGraph sends the answer that the node returns."""
     config = ensure_config()
-    # The tag goes on the callbacks, because a model that is bound with tags of its own replaces those of the config.
+    # The callbacks carry the tag, because a model that is bound with tags of its own replaces those of the config.
     callbacks = CallbackManager.configure(config.get("callbacks"), inheritable_tags=[TAG_NOSTREAM])
     with bound(var_child_runnable_config, patch_config(config, callbacks=callbacks)):
         yield

@@ -30,7 +30,13 @@ from countermand.tools.results import is_sentence
 
 
 class FaultOutcome(StrEnum):
-    """How a run ends that meets a transient fault once."""
+    """How a run ends that meets a transient fault once.
+
+    Attributes:
+        COMPLETES: It commits, with the call's effect once.
+        ROLLS_BACK: It is undone.
+        NEEDS_PERSON: The call is in doubt.
+    """
 
     COMPLETES = "completes"
     ROLLS_BACK = "rolls back"

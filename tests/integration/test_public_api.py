@@ -21,8 +21,8 @@ PUBLIC = {
         Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only restorable
     """,
     "countermand.agents": """
-        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ServedGraph SharedState TurnContext
-        TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
+        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware ServedGraph SharedState
+        TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
         Cipher Connection ContextCache Feed
@@ -59,9 +59,9 @@ PUBLIC = {
 
 UNEXPORTED = """
     Application ApprovalRequest Cause ChatModel CheckReport Confirmation Conversation Decided Declared Decorator
-    EffectOptions Ending JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase PlanLine Prospect
-    RawCall Residual ResidualStatus Revocation Saga SagaPreview SagaTool SessionState Simulator Snapshot StepPreview
-    StepReport ThreadState ToolOptions Totals TransactionBlock Trial Usage Used Verdict
+    EffectOptions Ending FaultOutcome JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase PlanLine
+    Prospect RawCall Replacement Residual ResidualStatus Revocation Saga SagaPreview SagaTool SessionState Simulator
+    Snapshot StepPreview StepReport ThreadState ToolOptions ToolReview Totals TransactionBlock Trial Usage Used Verdict
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

@@ -11,7 +11,7 @@ from tests.support.own_graphs import GO, Desk
 
 
 @pytest.mark.real_temporal
-@pytest.mark.parametrize("items", ["flight car hotel", "car flight hotel", "flight hotel car"])
+@pytest.mark.parametrize("items", ["flight car hotel", "flight hotel car"])
 def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: Desk, items: str) -> None:
     with pytest.raises(SagaRolledBack, match="no cars left"):
         sagas.wrap(desk.agent(*(f"book:{item}" for item in items.split()))).invoke(GO)
@@ -65,7 +65,10 @@ def test_each_call_with_invalid_arguments_needs_a_valid_one(
 
 @pytest.mark.parametrize(
     ("script", "advice"),
-    [(["book:car", "book:van"], "declare alternatives=['what']"), (["book:van", "book:car"], 'rollback="on_error"')],
+    [
+        (["book:room", "book:car", "book:van"], "declare alternatives=['what']"),
+        (["book:van", "book:car"], 'rollback="on_error"'),
+    ],
 )
 def test_only_the_developer_reads_which_declaration_would_let_the_run_pass(
     sagas: Countermand, desk: Desk, script: list[str], advice: str

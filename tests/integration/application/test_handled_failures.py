@@ -126,7 +126,7 @@ def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk
     def hold(what: str) -> object:
         return desk.reserve(what) and failure
 
-    with pytest.raises(SagaRolledBack, match=r"recognizes it to refusals.*needs_attention"):
+    with pytest.raises(SagaRolledBack, match=r"may hide an effect.*needs_attention"):
         sagas.wrap(desk.agent("book:seat", "hold:room", tools=[hold])).invoke(GO)
 
     assert desk.booked == ["room"]

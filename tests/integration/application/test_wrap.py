@@ -135,8 +135,12 @@ def test_a_notice_does_not_make_a_servers_run_drop_its_input(sagas: Countermand,
     assert desk.cancelled == [0]
 
 
-def test_a_function_in_refusals_decides_about_results(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda what: desk.made.remove(str(what)), refusals=[lambda result: result == "full"])
+def test_declared_functions_decide_about_results(sagas: Countermand, desk: Desk) -> None:
+    @compensable(
+        undo=lambda what: desk.made.remove(str(what)),
+        success=lambda result: result == "Error log booked",
+        refusals=[lambda result: result == "full"],
+    )
     def hold(what: str) -> str:
         return "full" if what == "room" else str(desk.made.append(what) or "Error log booked")
 

@@ -287,6 +287,9 @@ _KEYWORDS = [
     Case("approval", "always", "hold:a, tool:b", calls("a"), policy=NOBODY_APPROVES),
     not_for_reads("locks", "{account}", two_at_once, takes_turns),
     not_for_reads("once_per", "account", twice, calls("a")),
+    not_for_reads(
+        "success", lambda _result: False, "hold:a, tool:b, hold:c", calls("a", "b"), given={"execution.max_attempts": 1}
+    ),
     not_for_reads("refusals", [LookupError], "tool:sold_out", calls("sold_out"), given_effect=FENCED),
     not_for_reads(
         "interrupts_first",

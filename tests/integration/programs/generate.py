@@ -82,6 +82,8 @@ def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_ref
             case = extend(case, draw)
     if draw.random() < 0.12:
         case = _with_outage(case, draw)
+    if draw.random() < 0.3 and case.program.has(Kind.AGENT):
+        case = _with_correction(case)
     return case
 
 
@@ -150,6 +152,18 @@ def _with_outage(case: Case, draw: Random) -> Case:
     troubles = draw.choices((Trouble.LOST_REQUEST, Trouble.LOST_ANSWER), (3, 1), k=draw.choice((1, 1, 2, 3)))
     outage = (Fault(trouble, PROVIDER, visit) for visit, trouble in enumerate(troubles, start=first))
     return replace(case, program=with_probes(case.program), faults=(*case.faults, *outage))
+
+
+def _with_correction(case: Case) -> Case:
+    """Refuse the first request, and let each agent use one tool, so that its next call may replace the refused one."""
+
+    def with_one_tool(part: Part) -> Part:
+        is_turn = part.kind is Kind.TURN
+        body = (replace(each, tool="hold") if is_turn and each.kind is Kind.CALL else each for each in part.body)
+        return replace(part, body=tuple(map(with_one_tool, body)))
+
+    faults = (*case.faults, Fault(Trouble.REFUSAL, PROVIDER))
+    return replace(case, program=with_one_tool(case.program), faults=faults)
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

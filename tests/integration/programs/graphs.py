@@ -166,7 +166,7 @@ def _part_id(result: ToolMessage) -> int:
 def _transfer_to(colleague: str, team: Part) -> BaseTool:
     if Option.OWN_HANDOFF in team.options:
         return handoff(colleague, [])
-    name = "unlisted_transfer" if Option.UNLISTED in team.options else "transfer"
+    name = "unlisted_transfer" if Option.UNLISTED in team.options else "listed_transfer"
 
     def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
         done = ToolMessage("Transferred.", name=name, tool_call_id=runtime.tool_call_id)

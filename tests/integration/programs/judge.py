@@ -236,7 +236,8 @@ class _Trial:
         if state is SagaState.COMMITTED or (state is None and ending.error is None):
             if ending.error is not None and not is_cancelled:
                 raise _Wrong(Outcome.FALSE_REPORT, f"its saga has committed, but it raises {ending.error!r}")
-            self._check_effects(wanted, ending)
+            is_first_saga = not (self._kept or self._carried or self._revoked)
+            self._check_effects(wanted, ending, report if is_first_saga else None)
             self._kept = self._world.receipts
             self._open_message = None
             return Outcome.COMMITTED
@@ -261,8 +262,11 @@ class _Trial:
             report = self._sagas.report(report.id)
         return report
 
-    def _check_effects(self, wanted: Counter[str], ending: Ending) -> None:
-        """A run that has committed has exactly the intended effects, and its state names those that it has made."""
+    def _check_effects(self, wanted: Counter[str], ending: Ending, report: SagaReport | None = None) -> None:
+        """A run that has committed has exactly the intended effects, and its state names those that it has made.
+
+        It may lack a call that was refused before any effect. The ``report``, if one is given, lists its replacement.
+        """
         existing = self._world.receipts
         found = tally(existing)
         # An equal call after a refusal counts as its second try, although the program may have meant another effect.
@@ -271,6 +275,10 @@ class _Trial:
         if self._case.user.rollback != "on_refusal" and self._world.unrecoverable:
             # A model has read of a refusal, and its run has continued without that call.
             wanted &= found
+        corrected = (wanted - found) & tally(self._world.refused_first.elements())
+        is_listed = report is None or corrected.total() <= len(report.replacements)
+        if is_listed and self._case.program.has(Kind.AGENT):
+            wanted = wanted - corrected
         if found != wanted and not (ending.receipts is None and self._case.program.has(Option.OTHER_HANDLER)):
             raise _Wrong(
                 Outcome.FALSE_REPORT, f"committed with {_list(found - wanted)}, without {_list(wanted - found)}"

@@ -47,6 +47,11 @@ ASYNC = User(is_async=True)
 FORGETFUL_TEAM = agent(4, Option.HANDOFF, Option.FORGETS, turn(5, call(6)))
 
 COMMITTED = {
+    "a model corrects its first call, and its process crashes": Case(
+        agent(1, turn(2, call(3)), turn(4, call(5)), turn(6, call(7))),
+        User(durability="sync"),
+        (Fault(Trouble.REFUSAL, PROVIDER), Fault(Trouble.CRASH, "before 6")),
+    ),
     **{
         f"a booking is in the message of a handoff: {kind}": Case(
             agent(1, Option.HANDOFF, Option.MIXED, kind, turn(2, call(3)), turn(4, call(5, "pay")))

@@ -500,7 +500,7 @@ def _wrapped(sagas: Countermand, graph: Any, case: Case) -> Any:
     user = case.user
     return sagas.wrap(
         graph,
-        reads=["delegate*", "transfer"],
+        reads=["delegate*", "listed_transfer"],
         keep_open=keep_open,
         on_fork=user.on_fork,
         rollback=user.rollback,

@@ -52,6 +52,7 @@ class World:
         unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
         answered: The receipts that the provider has returned.
         refused: The effects that the provider has refused.
+        refused_first: Those of them that it has refused before it had answered any call of their request.
         gave_up_work: Whether an error handler has begun other work than its node's.
         looked_up: The ids of the nodes whose lookup has failed.
         wrong_reviews: How the requests of a second reviewer have ended, where they should have ended otherwise.
@@ -69,6 +70,7 @@ class World:
         self.unrecoverable = False
         self.answered: set[str] = set()
         self.refused = Counter[str]()
+        self.refused_first = Counter[str]()
         self.gave_up_work = False
         self.looked_up: set[int] = set()
         self.wrong_reviews: list[str] = []
@@ -126,6 +128,7 @@ class World:
         with self._lock:
             if trouble is Trouble.REFUSAL or key in self._cancelled:
                 self.refused[f"{tool}({item})"] += 1
+                self.refused_first[f"{tool}({item})"] += not self.answered
                 raise ToolRefused("sold out")
             if trouble is not Trouble.LOST_REQUEST and key not in self._ledger:
                 self._ledger[key] = new_receipt(f"{tool}({item})")

@@ -6,7 +6,7 @@ import pytest
 from langchain_core.tools import ToolException
 
 from countermand import Frozen, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
-from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal
+from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal, ReturnedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
 
@@ -50,15 +50,18 @@ async def outcome_of(answer: str | Exception, refusals: object) -> type[Exceptio
     ("refusals", "answer", "expected"),
     [
         ([CardError, is_declined], CardError(), ToolRefused),
-        ([CardError, is_declined], "declined", ToolRefused),
+        ([CardError, is_declined], "declined", ReturnedRefusal),
         ([CardError, is_declined], KeyError(), ClassifiedFault),
-        ([is_declined, is_expired], "expired", ToolRefused),
-        ([is_declined], "Error log booked", None),
+        ([is_declined, is_expired], "expired", ReturnedRefusal),
+        ([is_declined], "Error log booked", ClassifiedFault),
+        ([is_declined], "Booked", None),
         ([CardError], "Error log booked", ClassifiedFault),
         (None, ToolException("too much"), PresumedRefusal),
         ([is_declined], ToolException("too much"), ClassifiedFault),
         ({CardError}, ToolException("too much"), PresumedRefusal),
         ([], ToolException("too much"), ClassifiedFault),
+        (None, ToolException("the request timed out"), ClassifiedFault),
+        ([ToolException], ToolException("502 Bad Gateway"), ClassifiedFault),
     ],
 )
 async def test_classes_judge_errors_and_functions_results(

@@ -4,6 +4,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -118,8 +119,9 @@ async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(ada
 
 async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted: DemoEnv, shop: Shop) -> None:
     shop.lost_responses = 3
+    impatient = replace(adapted, recovery_timeout=timedelta())
 
-    report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
+    report = await impatient.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
 
     assert ended(report.steps[0]) == ("charge", Outcome.UNKNOWN, Compensation.DONE)
     assert shop.paid == {}
