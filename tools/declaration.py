@@ -229,7 +229,7 @@ def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpe
     if inspect.iscoroutinefunction(declared.record):
         raise ToolDeclarationError(f"tool {bare.name!r}: record is async: pass a plain function of the result")
 
-    tool = replace(bare, restore=results.restore, returns_refusals=bool(declared.refusals.result_checks))
+    tool = replace(bare, restore=results.restore)
     undo = None
     if declared.undo is not None:
         undo = _Undo(bare, declared.undo, declared, results)
@@ -477,13 +477,18 @@ def _with_probe(tool: ToolSpec, function: Function, results: Results) -> ToolSpe
     callback = Callback.of(function, offered, tool.args, role=role)
 
     async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+        if call.has_equal_effect:
+            raise ToolRefused(
+                "its probe can't tell the call from an equal effect that existed before: check it at the provider"
+            )
         values = values_for(args, call)
         if callback.needs == {"reference"} and values["reference"] is None:
             # The answer with the reference was lost, and finding nothing under None proves nothing.
             return Probed(ProbeAnswer.UNKNOWN)
         return _as_probed(await callback(values), args, results)
 
-    return replace(tool, probe=probe)
+    identifies_call = bool(callback.needs & {*_NAMES_OF_STEP, "reference"})
+    return replace(tool, probe=probe, probes_by_arguments=not identifies_call)
 
 
 def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[BaseModel]:

@@ -51,13 +51,14 @@ _ERROR_TEXT = re.compile(
 
 _FAULT_TEXT = re.compile(
     r"""
-    time[sd]?[ -]?out(?!s?"\s*:) | deadline[ _]exceeded | took\ too\ long | no\ response
+    time[sd]?[ -]?out(?!side|\ of\b|s?"\s*:) | deadline[ _]exceeded | took\ too\ long | no\ response
     | connect(?:ion)?[ _]?(?:was\ |is\ )?(?:error|refused|reset|aborted|closed|fail|lost|broken|attempts|pool|dropped)
     | (?:not|n't|failed\ to|unable\ to)\ (?:connect|reach)\b | (?:lost|closed|closed\ the)\ connection | disconnected
     | broken\ pipe | network\ (?:error|is\ unreachable) | max\ retries | incomplete\ ?read | \bE(?:CONN\w+|PIPE|OF)\b
     | server[ _]?error | internal[ _]error | bad\ gateway | (?:service|server)[ _]?unavailable
     | (?:status|http|code)[^\w,]{1,4}5\d\d\b | error\W{1,4}5\d\d(?!\s*\w)
-    | "error":\s*"" | :\s*(?:"\})?$    # The text of asyncio's timeouts is empty, so nothing follows "Error:".
+    # The text of asyncio's timeouts is empty, so nothing follows "Error:".
+    | "error":\s*"" | (?:error|fail)[^:"]{0,80}:\s*(?:"\})?$
     """,
     re.IGNORECASE | re.VERBOSE,
 )

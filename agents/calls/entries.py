@@ -95,6 +95,7 @@ class Entry(BaseModel):
             replaces.
         after: The identities of the tool's refused calls to which this call can be a reaction.
         corrects: Those of them that it replaces as a correction, if it names the same ``ids`` (see ``refusals.py``).
+        follows_invalid: The identity of the call with invalid arguments of which this is the next try, if it is one.
         ids: A digest of each id in its arguments.
         has_invalid_id: The policy has refused the call for an id that its user does not have.
         edited_from: The digest of the model's own arguments, if a reviewer has edited them.
@@ -135,6 +136,7 @@ class Entry(BaseModel):
     may_differ: frozenset[str] = frozenset()
     after: tuple[str, ...] = ()
     corrects: tuple[str, ...] = ()
+    follows_invalid: str = ""
     ids: frozenset[str] = frozenset()
     has_invalid_id: bool = False
     edited_from: str = ""
@@ -239,8 +241,11 @@ class Entry(BaseModel):
             return
         if decision := decisions.get(question.interrupt_id):
             self.answers = (*self.answers, Answer(question=question, decision=decision))
-            if isinstance(decision, Edit):
-                self.edited_from = self.args
+
+    def note_arguments(self, args: JsonObject, shown: str) -> None:
+        """Describe the call by arguments that do not identify it: invalid ones, or those of an approver's edit."""
+        self.values = digests_by_name(args)
+        self.shown = shown
 
     def repeat(self, site: CallSite) -> None:
         """Record that a task makes the call again."""
@@ -336,6 +341,11 @@ class Entry(BaseModel):
 def fingerprint_of(args: JsonObject | None) -> str:
     """The digest of a call's arguments; empty if they are invalid."""
     return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
+
+
+def digests_by_name(args: JsonObject) -> dict[str, str]:
+    """The digest of each of a call's arguments."""
+    return {name: fingerprint_of({name: value})[-8:] for name, value in args.items()}
 
 
 def follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:

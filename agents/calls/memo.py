@@ -38,6 +38,7 @@ from countermand.agents.calls.entries import (
     CallSite,
     Entry,
     claim_order,
+    digests_by_name,
     fingerprint_of,
     first_try_among,
     follows,
@@ -632,7 +633,7 @@ class CallMemo:
             position=position,
             tool=tool,
             args=fingerprint,
-            values={name: fingerprint_of({name: value})[-8:] for name, value in (args or {}).items()},
+            values=digests_by_name(args or {}),
             state=site.injected,
             made=datetime.now(UTC),
             running=True,
@@ -646,6 +647,7 @@ class CallMemo:
         refused_before = [other for other in refused if follows(entry, other, by_model=is_in_message)]
         if first_try := first_try_among(refused_before, fingerprint):
             first_try.supersede()
+            entry.follows_invalid = first_try.follows_invalid if first_try.args else first_try.identity
         entry.after = tuple(other.identity for other in refused_before if other is not first_try)
 
         # Code that runs again should first repeat its lost effects. ``duplicates.py`` may refuse a call that *skips*

@@ -10,9 +10,11 @@ these reasons::
     invite("old@…")        invite("new@…")        a reviewer has edited the same call into the successful one
 
 Only the first is a guess. It is allowed because no earlier step can depend on the refused call, and the report lists
-every replacement. A second try with the same arguments, or after invalid ones, is no replacement: see ``CallMemo``.
+every replacement. ``CallMemo`` settles two simpler cases: a second try with the same arguments, and one after invalid
+arguments, which the report lists too.
 """
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -25,6 +27,9 @@ from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.model.wording import as_one_line, without_detail
 from countermand.saga.policy.ownership import named_ids
 from countermand.tools.declaration import Declaration
+
+_PARTS_OF_ID = re.compile(r"^-|\d+|[^\W\d_]+")
+"""An id's sign, numbers and words. They stay apart, so that 1/12 differs from 11/2."""
 
 
 class _Match(NamedTuple):
@@ -41,15 +46,21 @@ def unresolved_refusals(entries: Sequence[Entry]) -> list[Entry]:
 
 def replacements_in(entries: Sequence[Entry]) -> tuple[Replacement, ...]:
     """Describe the refused calls that another call has replaced, for the report."""
+    by_identity = {entry.identity: entry for entry in entries}
+    after_invalid = [
+        _Match(by_identity[entry.follows_invalid], entry)
+        for entry in entries
+        if entry.done and entry.follows_invalid in by_identity
+    ]
     return tuple(
         Replacement(
             tool=refused.tool,
-            refused=refused.shown,
+            refused=refused.shown or f"{refused.tool}(…)",
             reason=as_one_line(without_detail(refused.refusal).removeprefix(f"{refused.tool}: ")),
             replaced_by=success.shown,
             changed=tuple(sorted(refused.differences(success))),
         )
-        for refused, success in _match_refusals(entries)
+        for refused, success in [*after_invalid, *_match_refusals(entries)]
         if success is not None
     )
 
@@ -125,6 +136,5 @@ def digests_of_ids(tools: Sequence[ToolSpec], args: JsonObject) -> frozenset[str
     """Digest the ids in a call's arguments, without case and punctuation: ``#W12`` is the same order as ``w12``."""
     digests: set[str] = set()
     for field, value in named_ids(tools, args):
-        letters_and_digits = "".join(filter(str.isalnum, value.casefold()))
-        digests.add(fingerprint_of({field: letters_and_digits})[-8:])
+        digests.add(fingerprint_of({field: _PARTS_OF_ID.findall(value.casefold())})[-8:])
     return frozenset(digests)

@@ -26,6 +26,7 @@ from countermand.agents.calls.caller import AsyncCaller, SyncCaller, Work, is_on
 from countermand.agents.calls.composite import track_composite_call
 from countermand.agents.calls.entries import CallSite
 from countermand.agents.calls.local_read import LocalRead, note_possible_effect
+from countermand.agents.calls.notices import describe_call
 from countermand.agents.calls.options import TransactionOptions, nest
 from countermand.agents.calls.step import StepCall
 from countermand.agents.calls.task import CompositeCall, Task
@@ -198,7 +199,7 @@ class CallScope:
         transaction.apply_options()
         return track_composite_call(transaction, task, CompositeCall(tool, call_id, run_id), args)
 
-    def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
+    def note_invalid(self, name: str, call_id: str | None, why: str, given: object = None) -> None:
         """Record a call with invalid arguments as refused, so that the run does not commit unless it is corrected."""
         task = self.task()
         if task is None:
@@ -209,6 +210,8 @@ class CallScope:
         entry.refuse(f"{name}: {why}")
         entry.add_id(call_id)
         entry.excused = self.may_continue
+        if isinstance(args := as_json(given), dict):
+            entry.note_arguments(args, describe_call(name, args))
 
     def note_unparsed(self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None) -> None:
         """Record a call whose arguments do not fit its tool's schema."""
@@ -218,7 +221,7 @@ class CallScope:
             why = "its arguments are invalid"
             if isinstance(error, ValidationError):
                 why = f"not run: {describe_invalid_arguments(error)}"
-            self.note_invalid(tool.name, call_id, why)
+            self.note_invalid(tool.name, call_id, why, given)
 
     def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
         """Note the call of a tool that is not declared, and return whether it may have an effect that no undo covers.

@@ -363,6 +363,9 @@ class StepCall:
 
         invocation = self._with_edits()
         args = recorded_arguments(invocation, dry_run=transaction.options.dry_run)
+        if invocation is not self._invocation:
+            entry.edited_from = entry.args
+            entry.note_arguments(without_defaults(self._tool, args), describe_call(self._tool.name, args))
         self._check_may_be_made(args)
         request = await self._request(args, caller, stalled=stalled)
 

@@ -55,7 +55,8 @@ async def _measure(folder: Path, database: Path, state: Path, only: str | None, 
     create_keys(state)
     async with temporal_local() as client:
         host = client.service_client.config.target_host
-        settings = Settings(temporal_host=host, namespace=client.namespace, state_folder=state)
+        # A write that keeps failing would otherwise hold each of its cases for 30 seconds.
+        settings = Settings(temporal_host=host, namespace=client.namespace, state_folder=state, recovery_seconds=1)
         if only != "agentdojo":
             solved = [run for run in read_runs(folder / "tau2-retail.jsonl") if run["reward"] == 1]
             figures["tau2"] = await retail.measure(solved[::every], Shop(database, state), settings, client)

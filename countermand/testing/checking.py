@@ -377,7 +377,10 @@ class _Checker:
                 # The conversation has not made this write again. Say an irreversible call has taken the last seat.
                 fix = "a run did not get as far as the first: reset the providers before each, with stage="
                 return Trial(step=step, fault=point.fault, remains=(f"not reached: {played.problem}",), fix=fix)
-            return await self._judge(step, run)
+            trial = await self._judge(step, run)
+        if trial.fix == _FIXES["sets"].format(point.tool):
+            self.reviewers[point.tool].needs_sets = True
+        return trial
 
     async def _with_edit(self) -> Trial:
         """Commit the conversation, let a person edit, and revoke. A conflict is no gap, but a lost edit is one."""

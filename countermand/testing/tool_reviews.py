@@ -113,12 +113,14 @@ class ToolReviewer:
         first: Its first write, in the run without a fault.
         success: That write's attempt; None if the tool's code runs on a worker, where nothing observes it.
         failures: Its attempts that have had no effect.
+        needs_sets: Whether it is ``restorable``, and a lost answer has left it in doubt.
         needs_checkpointer: Whether it has asked for an approval, and its graph has no checkpointer for that.
     """
 
     first: Write
     success: ObservedAttempt | None
     failures: list[ObservedAttempt] = field(default_factory=list[ObservedAttempt])
+    needs_sets: bool = False
     needs_checkpointer: bool = False
 
     def note(self, write: Write, attempt: ObservedAttempt) -> str:
@@ -144,10 +146,11 @@ class ToolReviewer:
         lag = tool.guarantees.late_calls_within
         rejected = _outcome_without_effect(tool, PROBE_LAG if lag is None else lag, recovery_timeout)
         can_find_call = tool.repeatable or tool.probe is not None
+        lost_answer = FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool)
         return ToolReview(
             tool=tool.name,
             rejected_request=FaultOutcome.COMPLETES if tool.guarantees.single_write else rejected,
-            lost_answer=FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool),
+            lost_answer=FaultOutcome.NEEDS_PERSON if self.needs_sets else lost_answer,
             lost_request=_outcome_without_effect(tool, tool.late_window, recovery_timeout),
             additions=(*self._lines_for_results(), *self._lines_for_faults()),
         )
@@ -187,7 +190,11 @@ class ToolReviewer:
         tool = self.first.tool
         if not tool.repeatable and tool.probe is None:
             yield "# Look the call up: return what it would have returned, or None if it had no effect."
+            yield "# If equal calls are possible, save call.key (a StepContext) with each, and look for call_key."
             yield f"probe=lambda {', '.join(self.first.args)}: ...,"
+        if self.needs_sets:
+            yield "# The fields that the call sets, with their new values as read= shows them."
+            yield f"sets=lambda {', '.join(self.first.args)}: {{...}},"
         if not tool.repeatable and tool.guarantees.late_calls_within is None:
             yield "# How late can a request still take effect? A lost one is resent after that time."
             yield "guarantees=Guarantees(late_calls_within=timedelta(seconds=...)),"

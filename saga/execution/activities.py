@@ -104,7 +104,7 @@ from countermand.saga.model.values import (
     well_formed,
     well_formed_texts,
 )
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, for_developer
 from countermand.saga.pipeline.faults import classify, retry_after_of
 from countermand.saga.pipeline.pipeline import AttemptRequest, Operation, Pipeline
 
@@ -119,9 +119,6 @@ _ERROR_BYTES = 4_000
 
 _READ_AFTER_WITHIN = timedelta(seconds=10)
 """How long the answer to a call waits for the read of its object."""
-
-_CONFIRM_WITHIN = timedelta(seconds=5)
-"""How long each of the two probes may take that confirm a returned refusal. They share their call's activity."""
 
 _RECORD_WITHIN = 2
 """Seconds that an undo waits for its saga's record."""
@@ -177,12 +174,15 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
 
         async with _tool_errors(), heartbeats():
             args = load(tool.args, step.args)
-            # After an unanswered attempt, the saga itself probes a call that is refused.
-            needs_confirmation = tool.returns_refusals and tool.probe is not None and not step.repeated
-            if needs_confirmation:
-                output = await _confirmed_answer_of(tool, call, args, pipeline)
-            else:
+            if unsent := await _look_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
+                return unsent
+            try:
                 output = await _answer_of(tool, call, args, pipeline, is_repeat=step.repeated)
+            except ReturnedRefusal as refusal:
+                # After an unanswered attempt, the saga itself probes a call that is refused.
+                if not step.repeated:
+                    await _confirm(refusal, tool, call, args, pipeline)
+                raise
 
         # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
         if tool.tracking is None or output.result is None or output.failure is not None:
@@ -193,33 +193,50 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return forward
 
 
-async def _confirmed_answer_of(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> StepOutput:
-    """Make an attempt, and accept a refusal that it returns only if the probe finds no new effect.
+async def _look_before_call(
+    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline, *, is_repeat: bool
+) -> StepOutput | None:
+    """Ask a probe that gets no key whether it already finds an effect. Returns an output if the call has to wait.
 
-    The probe also looks before the call. Otherwise "already booked" would make an earlier booking count as this call's.
+    Say a customer has paid 50 before, and another payment of 50 fails. The probe would take the first payment for the
+    second, and a rollback would refund it. So the saga notes the equal effect, and the step does without the probe.
     """
-
-    async def finds() -> bool | None:
-        async with pipeline.attempt(AttemptRequest(tool, Operation.PROBE, _CONFIRM_WITHIN, call, has_rate_slot=True)):
-            return await finds_effect(tool, call, args)
-
-    existed_before = False
-    # The probe of a ``restorable`` tool compares with the value from before the call.
-    if not tool.reads_first:
-        with suppress(Exception):  # An outage shows in the call too.
-            existed_before = bool(await finds())
+    if not tool.probes_by_arguments or call.has_equal_effect or is_repeat:
+        return None
     try:
-        return await _answer_of(tool, call, args, pipeline, is_repeat=False)
-    except ReturnedRefusal as refusal:
-        if existed_before:
-            raise
-        try:
-            is_found = await finds()
-        except Exception as error:
-            raise ToolUnavailable(f"its probe can't confirm its refusal: {as_one_line(error)}") from error
-        if is_found:
-            raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
-        raise
+        is_found = await _probe_finds(tool, call, args, pipeline)
+    except Exception as error:  # noqa: BLE001 - a probe that is broken can claim no effect either
+        if not classify(error).is_transient:
+            return None
+        message = for_developer("not run, because its provider can't be reached", f"its probe: {as_one_line(error)}")
+        failure = CallFailure(
+            message=masked_for_log(message), outcome=Outcome.REFUSED, busy=True, retry_after=retry_after_of(error)
+        )
+        return StepOutput(result=None, attempt=call.attempt, failure=failure)
+    if not is_found:
+        return None
+    failure = CallFailure(message="not run", outcome=Outcome.REFUSED)
+    return StepOutput(result=None, attempt=call.attempt, failure=failure, has_equal_effect=True)
+
+
+async def _confirm(
+    refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline
+) -> None:
+    """Raise ``ToolUnavailable`` if the tool's probe contradicts a refusal that it has returned, or fails."""
+    if tool.probe is None or tool.effect is Effect.READ:
+        return
+    try:
+        is_found = await _probe_finds(tool, call, args, pipeline)
+    except Exception as error:
+        raise ToolUnavailable(f"its probe can't confirm its refusal: {as_one_line(error)}") from error
+    if is_found:
+        raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
+
+
+async def _probe_finds(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> bool:
+    """Probe within a call's activity, and with its rate slot."""
+    async with pipeline.attempt(AttemptRequest(tool, Operation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
+        return bool(await finds_effect(tool, call, args))
 
 
 async def _answer_of(
@@ -491,7 +508,7 @@ def _preview(tool: ToolSpec, pipeline: Pipeline) -> Activity:
                 return await tool.preview(call, args, result)
 
             answer = ProbeAnswer.UNKNOWN
-            if tool.probe is not None:
+            if tool.probe is not None and not call.has_equal_effect:
                 answer = (await tool.probe(call, args)).answer
             return Outlook(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
 

@@ -289,7 +289,7 @@ async def _undo_finished(
 
 async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
     """Whether the tool has a probe, and that says that the call is pending."""
-    if tool.probe is None:
+    if tool.probe is None or call.has_equal_effect:
         return False
     try:
         await tool.probe(_as_forward_call(call), args)

@@ -138,7 +138,7 @@ class ForwardRecovery:
         step.call = step.call.model_copy(update={"attempt": self._attempts})
         request = step.call.request
         try:
-            output = await self._send_within_rate_limit()
+            output = await self._send()
         except ActivityError as error:
             if missed_heartbeat(error):
                 self._missed_heartbeats += 1
@@ -157,8 +157,8 @@ class ForwardRecovery:
             answer=output,
         )
 
-    async def _send_within_rate_limit(self) -> StepOutput:
-        """Send the call. If its activity only reserves a rate slot, wait for that slot and send it again."""
+    async def _send(self) -> StepOutput:
+        """Send the call. Send it again if its activity has only reserved a rate slot, or has found an equal effect."""
         can_retry = self._tool.repeatable and self._has_attempts_left
         expects_takeover = can_retry and self._missed_heartbeats < _QUICK_TAKEOVERS
         has_slot = False
@@ -166,6 +166,11 @@ class ForwardRecovery:
             output = await call_forward(
                 self._step, can_retry=can_retry, expects_takeover=expects_takeover, has_rate_slot=has_slot
             )
+            if output.has_equal_effect and not self._is_interrupted:
+                # The next activity's input has this before the call is made, so it outlasts any crash.
+                self._step.call = self._step.call.model_copy(update={"has_equal_effect": True})
+                has_slot = True
+                continue
             delay = output.failure.rate_slot_in if output.failure else None
             if delay is None:
                 return output

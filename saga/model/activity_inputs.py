@@ -102,13 +102,17 @@ class CallFailure(Frozen):
 
 
 class StepOutput(Frozen):
-    """The answer to a forward call, and the attempt that got it."""
+    """The answer to a forward call, and the attempt that got it.
+
+    ``has_equal_effect``: the call was not made, because its probe already finds an effect. The saga sends it again.
+    """
 
     result: JsonObject | None
     attempt: int
     snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
+    has_equal_effect: bool = Field(default=False, exclude_if=not_)
 
 
 class Check(Frozen):

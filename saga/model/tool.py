@@ -59,7 +59,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         preview: Looks at what the undo of a committed call would find, and changes nothing.
         tracking: Set if the tool declares ``read=``.
         reads_first: Whether the saga records the object's value before the call, from which the undo restores it.
-        returns_refusals: Whether a function in ``refusals`` takes some of its results for refusals.
+        probes_by_arguments: Whether the probe gets no key, and so would also find the effect of an equal, earlier call.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
@@ -85,7 +85,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     preview: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Outlook]] | None = field(default=None, repr=False)
     tracking: Tracking | None = field(default=None, repr=False)
     reads_first: bool = False
-    returns_refusals: bool = field(default=False, repr=False)
+    probes_by_arguments: bool = field(default=False, repr=False)
     undoes_by_key: bool = False
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"

@@ -137,6 +137,7 @@ class StepContext(Frozen):
         queue: The task queue of the process that makes the call, if that is not any worker; for internal use.
         environment: Digests of what tells that process from those of another environment; for internal use.
         snapshot: What the saga has read of the call's object; for internal use.
+        has_equal_effect: Whether its probe found an effect even before the call; for internal use.
         traceparent: The W3C trace context of the run that made the call; empty if it is not traced.
         overwrite: In an undo, the fingerprint of the conflict that an operator has decided to overwrite.
     """
@@ -158,6 +159,7 @@ class StepContext(Frozen):
     queue: str | None = Field(default=None, exclude_if=lambda queue: queue is None)
     environment: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=lambda environment: not environment)
     snapshot: Snapshot | None = Field(default=None, exclude=True, repr=False)
+    has_equal_effect: bool = Field(default=False, exclude_if=lambda has_equal: not has_equal)
     traceparent: str = Field(default="", exclude_if=lambda traceparent: not traceparent)
     overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
 

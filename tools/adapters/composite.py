@@ -23,7 +23,7 @@ from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.tools import name_index
-from countermand.tools.adapters.internals import WrappingTool, parse, start
+from countermand.tools.adapters.internals import WrappingTool, chosen_input, parse, start
 from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
 
 _NOT_VALIDATED = GetPydanticSchema(lambda _, schema_of: schema_of(Any))
@@ -67,7 +67,7 @@ class CompositeTool(WrappingTool):
         except Exception:
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.placeholder, tool_input, call_id)
+                scope.note_unparsed(self.placeholder, chosen_input(self.wrapped, tool_input), call_id)
             raise
 
     @override

@@ -63,6 +63,11 @@ def without_injected(tool: BaseTool, arguments: Mapping[str, object]) -> dict[st
     return tool._filter_injected_args(dict(arguments))
 
 
+def chosen_input(tool: BaseTool, given: str | Mapping[str, object]) -> object:
+    """A call's input before validation, without the state and other arguments that its graph has injected."""
+    return given if isinstance(given, str) else without_injected(tool, given)
+
+
 def is_async(tool: BaseTool) -> bool:
     """Whether a tool has an asynchronous implementation."""
     if isinstance(tool, StructuredTool | SimpleTool):

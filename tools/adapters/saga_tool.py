@@ -36,6 +36,7 @@ from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.tools.adapters.internals import (
     WrappingTool,
+    chosen_input,
     code_of,
     injected_names,
     is_async,
@@ -283,7 +284,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
                 raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.declaration, tool_input, call_id, error)
+                scope.note_unparsed(self.declaration, chosen_input(self.wrapped, tool_input), call_id, error)
             raise
         # LangChain passes these to ``_run`` or ``_arun``, as keyword arguments.
         return {"arguments": arguments, "call_id": call_id}

@@ -90,7 +90,7 @@ class RecordedProviders(ToolInterceptor):
             # The tool's code runs in the graph, where the player answers for it.
             if not is_real:
                 # With these two, the activity would read from the real provider.
-                handoff.tool = replace(handoff.tool, tracking=None, returns_refusals=False)
+                handoff.tool = replace(handoff.tool, tracking=None, probe=None)
             return await super().around(given, inner)
 
         if not is_real:

@@ -3,7 +3,7 @@
 """A model that corrects its refused call keeps its work, and the report lists what was replaced."""
 
 from contextlib import suppress
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from langchain.agents import create_agent
@@ -11,6 +11,7 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import InjectedState
 from langgraph.types import Command
 
 from countermand import (
@@ -117,7 +118,7 @@ def test_the_report_and_the_check_list_a_replacement(sagas: Countermand, desk: D
         ("reservation", {"trust": Trust(argument_ids={"reservation": None})}),
     ],
 )
-@pytest.mark.parametrize(("second", "is_kept"), [("R1", True), ("#r-1", True), ("R2", False)])
+@pytest.mark.parametrize(("second", "is_kept"), [("R1", True), ("#r-1", True), ("R2", False), ("-R1", False)])
 def test_a_change_to_another_reservation_is_no_correction(
     sagas: Countermand, field: str, options: dict[str, Any], second: str, *, is_kept: bool
 ) -> None:
@@ -153,6 +154,29 @@ def test_an_update_of_another_object_is_no_correction(
         sagas.wrap(create_agent(model, [assign])).invoke(GO)
 
     assert {seat: fields["name"] for seat, fields in seats.items()} == expected
+
+
+def test_the_report_lists_a_call_that_has_replaced_invalid_arguments(sagas: Countermand, desk: Desk) -> None:
+    model = says(asks("book", what=["seat"]), asks("book", what="room"), "Done.")
+
+    report = sagas.report(sagas.wrap(create_agent(model, [desk.book])).invoke(GO))
+
+    assert report is not None
+    assert [(each.refused, each.changed) for each in report.replacements] == [("book(what=['seat'])", ("what",))]
+
+
+def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> None:
+    @compensable(undo=lambda: None)
+    def book(what: str, state: Annotated[dict[str, Any], InjectedState]) -> str:
+        """Book it."""
+        return f"booked {what} after {len(state['messages'])} messages"
+
+    model = says(asks("book", what=["seat"]), asks("book", what="room"), "Done.")
+
+    report = sagas.report(sagas.wrap(create_agent(model, [book])).invoke(GO))
+
+    assert report is not None
+    assert [each.refused for each in report.replacements] == ["book(what=['seat'])"]
 
 
 def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
@@ -192,7 +216,10 @@ def test_an_edited_call_replaces_only_its_own_original(
     with suppress(SagaRolledBack):
         agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
 
+    report = sagas.report(agent, THREAD)
     assert desk.booked == booked
+    assert report is not None
+    assert [each.replaced_by for each in report.replacements] == [f"book(what='{what}')" for what in booked]
 
 
 def test_a_call_that_was_approved_as_it_is_does_not_replace_a_rejected_second_one(

@@ -121,6 +121,32 @@ def test_a_probe_confirms_a_returned_refusal_and_claims_no_earlier_effect(
 
 
 @pytest.mark.parametrize(
+    ("second", "state"),
+    [("lost", SagaState.NEEDS_ATTENTION), ("undone", SagaState.COMPENSATED), ("paid", SagaState.COMMITTED)],
+)
+def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
+    sagas: Countermand, second: str, state: SagaState
+) -> None:
+    payments = {"last week": "50"}
+
+    def refund(result: str) -> None:
+        payments.pop(result, None)
+
+    def find(what: str) -> str | None:
+        return next((name for name, amount in payments.items() if amount == what), None)
+
+    @compensable(undo=refund, probe=find, guarantees=SOON, refusals=[ValueError])
+    def pay_instalment(what: str) -> str:
+        if second == "lost":
+            raise TimeoutError
+        payments["today"] = str(int(what))
+        return "today"
+
+    assert state_of(sagas, pay_instalment, "50", *["invalid"] * (second == "undone")) is state
+    assert sorted(payments) == ["last week", *["today"] * (second == "paid")]
+
+
+@pytest.mark.parametrize(
     ("returned", "options", "warnings"),
     [
         ("Booked for you.", {}, 1),

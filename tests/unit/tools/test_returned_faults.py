@@ -43,6 +43,8 @@ def test_a_fault_is_recognized(returned: object) -> None:
         {"error": "sold out"},
         {"error": "too many guests", "timeout": 30},
         {"error": "no such room", "status": 404},
+        "The requested time outside opening hours, or time out of range",
+        "Choose one of these:",
         "Room 503 is unavailable",
         "Error: 500 seats are too many",
         "No connection from Rome to Oslo on that day",
