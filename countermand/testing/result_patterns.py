@@ -1,3 +1,5 @@
+# The lambdas here test results of any type, as those of a user do.
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """Writes the functions for ``success=`` and ``refusals=`` from results that ``check`` has seen.
 
 A result's text has constant phrases, and values that differ from call to call. Only the phrases go into a function::

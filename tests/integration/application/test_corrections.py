@@ -88,8 +88,10 @@ def test_a_hand_written_tool_node_takes_a_correction(sagas: Countermand, desk: D
             answer = str(error)
         return {"messages": [ToolMessage(answer, tool_call_id=call["id"])]}
 
-    builder = StateGraph(MessagesState).add_node("tools", call_tools)
-    builder.add_node("model", lambda state: {"messages": [model.invoke(state["messages"])]})
+    def call_model(state: MessagesState) -> dict[str, Any]:
+        return {"messages": [model.invoke(state["messages"])]}
+
+    builder = StateGraph(MessagesState).add_node("model", call_model).add_node("tools", call_tools)
     builder.add_conditional_edges("model", lambda state: "tools" if state["messages"][-1].tool_calls else "__end__")
     sagas.wrap(builder.add_edge(START, "model").add_edge("tools", "model").compile()).invoke(GO)
 

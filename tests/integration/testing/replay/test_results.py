@@ -1,5 +1,5 @@
 # LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false
+# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
 """A replay notices a real tool's other result, and a changed prompt."""
 
 import uuid
