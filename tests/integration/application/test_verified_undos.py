@@ -93,10 +93,11 @@ NOT_FOUND = Undone(effective=False)
 async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
     sagas: Countermand, answers: list[object], stale: list[bool], deletes: int
 ) -> None:
-    cloud = Cloud(answers, stale)
+    cloud = Cloud(answers, [])
     start = compensable(undo=cloud.delete, probe=cloud.find, guarantees=PROMPT)(cloud.start)
 
-    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
+    rolled_back = roll_back(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
+    report = await settled(await sagas.client(), rolled_back)
 
     assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), deletes)
     assert [step.verified for step in report.steps] == [True]
