@@ -5,8 +5,8 @@ from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.pending import Completion
 from countermand.saga.recovery.completions import InvalidCompletion, complete
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide, settled
-from countermand.saga.recovery.undo_saga import NotRevocable, revoke
-from countermand.saga.revocation.client import revocation_lines
+from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.revocation.client import revocation_lines, revoke
 
 __all__ = [
     "Choice",

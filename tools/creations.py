@@ -4,26 +4,44 @@ Say an agent opens an issue, a person comments on it, and the saga rolls back. D
 comment too. So the saga reads the issue right after the call, and again before the undo. The user's undo runs only if
 the two values are equal. Otherwise the step has a conflict, and a person decides.
 
+If ``read`` takes only arguments, the saga also reads before the call. Many providers return an existing object instead
+of creating another, and no undo may delete that.
+
 ``recorded`` is the call's result as the saga has stored it, or None if the call gave no answer. ``call.snapshot`` is
-what ``after`` has returned.
+what ``before`` has returned, or later ``after``.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import cast
 
-from pydantic import BaseModel
+from pydantic import BaseModel, JsonValue
 
+from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.outlook import Outlook, references_in, value_mark
 from countermand.saga.model.tool import ToolSpec, Tracking
 from countermand.saga.model.types import JsonObject, Snapshot, StepContext, Undone
 from countermand.saga.model.wording import for_developer
 from countermand.tools.functions import CALL_KEY, arguments_of, field_of, values_for
-from countermand.tools.objects import OF_CALL, Access, Reader, as_fields, check_untouched, differing_fields, pick
+from countermand.tools.objects import (
+    OF_CALL,
+    WHOLE,
+    Access,
+    Reader,
+    as_fields,
+    is_overwrite_chosen,
+    is_same,
+    lock_of,
+    value_marks,
+)
 from countermand.tools.results import Results
 
 _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
+
+_EXISTED = for_developer(
+    "its object existed before the call, and has changed", "to undo an upsert, declare it restorable, with delete="
+)
 
 
 def with_guarded_undo(tool: ToolSpec, access: Access, results: Results) -> ToolSpec:
@@ -35,7 +53,16 @@ def with_guarded_undo(tool: ToolSpec, access: Access, results: Results) -> ToolS
 
     # Whoever approves a call reads this docstring, which a bound method could not take.
     undo.__doc__ = tool.undo.__doc__
-    return replace(tool, undo=undo, preview=creation.preview, tracking=Tracking(after=creation.after))
+    guarded = replace(tool, undo=undo, preview=creation.preview, tracking=Tracking(after=creation.after))
+    if not creation.can_read_first:
+        return guarded
+    return replace(
+        guarded,
+        reads_first=True,
+        tracking=Tracking(before=creation.before, after=creation.after),
+        # Otherwise two sagas could both find no object, and the rollback of one would delete the other's.
+        locks=tool.locks or (lock_of(tool, access),),
+    )
 
 
 class _Creation:
@@ -49,23 +76,40 @@ class _Creation:
         self._undoes_by_key = tool.undoes_by_key
         self._results = results
 
+    @property
+    def can_read_first(self) -> bool:
+        """Whether the call's arguments alone name the object."""
+        needs = self._reader.callback.needs
+        return not needs.isdisjoint(self._reader.arguments) and needs <= {*self._reader.arguments, "principal"}
+
+    async def before(self, call: StepContext, args: BaseModel) -> Snapshot:
+        """Read what exists before the call."""
+        fields = (await self._reader.read(values_for(args, call))).fields
+        # A search finds an empty list where a lookup finds None.
+        is_empty = fields in ({}, {WHOLE: []}, {WHOLE: ""}, {WHOLE: False})
+        return Snapshot(before=None if is_empty else fields)
+
     async def after(self, call: StepContext, args: BaseModel, result: BaseModel) -> Snapshot | None:
-        """Read the new object. Returns None unless ``read`` finds one that fits the call.
+        """Read the new object. Returns None unless ``read`` finds one that fits the call."""
+        created = (await self._reader.read(self._values(call, args, result))).fields
+        if created is None or (call.snapshot is None and not self._fits(created, args, result)):
+            return None
+        return Snapshot(before=_existing(call), after=created, has_after=True)
 
-        If ``read`` takes the wrong id from the result, it finds somebody else's object, which no undo may delete.
+    def _fits(self, found: JsonObject, args: BaseModel, result: BaseModel) -> bool:
+        """Whether an object is the call's. With the wrong id from the result, ``read`` finds somebody else's.
+
+        It fits if an argument equals the field of the same name, such as ``title``. One match is enough, and its case
+        does not matter, because a provider may normalize values. So does a match with the value in the result. If no
+        argument is named after a field, any object fits.
         """
-        reading = await self._reader.read(self._values(call, args, result))
-        created = reading.fields
-        if created is None:
-            return None
-
-        # The object fits if an argument equals the field of the same name, such as ``title``. One match is enough,
-        # because a provider may adjust the other values. If no argument is named after a field, any object fits.
-        given = as_fields({name: value for name, value in arguments_of(args).items() if name in created})
-        mismatches = differing_fields(given, pick(created, given))
-        if given and len(mismatches) == len(given):
-            return None
-        return Snapshot(after=created, has_after=True)
+        given = as_fields({name: value for name, value in arguments_of(args).items() if name in found})
+        returned = self._results.restore(result) if self._from_result else None
+        for name, value in given.items():
+            echo = returned.get(name, value) if isinstance(returned, Mapping) else getattr(returned, name, value)
+            if any(_is_alike(found[name], candidate) for candidate in (value, echo)):
+                return True
+        return not given
 
     async def undo(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
         """Run the user's undo if nobody has changed the new object, and check that this undo has had an effect."""
@@ -79,13 +123,18 @@ class _Creation:
 
         values = self._values(call, args, recorded)
         current = (await self._reader.read(values)).fields
+        if (existing := _existing(call)) is not None:
+            if _has_changed_nothing(call, current):
+                return Undone(effective=False)
+            _check_overwrite_of_existing(call, existing, current)
         if current is None:
-            if recorded is not None and call.snapshot is None:
+            if recorded is not None and _left_by(call) is None:
                 # The call has succeeded, but ``read`` has never found its object. So "not found" proves nothing.
                 raise ToolRefused(for_developer("the new object can't be found", "check the id that read takes"))
             return Undone(effective=False)
 
-        check_untouched(call, _left_by(call), current)
+        if existing is None:
+            self._reader.check_untouched(call, _left_by(call), current)
         undone = await self._undo(call, args, recorded)
 
         # Any change counts: an undo may close or archive the object instead of deleting it.
@@ -98,22 +147,26 @@ class _Creation:
         """Show what the undo of a committed call would find. This only reads."""
         if recorded is None:
             return Outlook(has_looked=False)
-        current = (await self._reader.read(self._values(call, args, recorded))).fields
+        values = self._values(call, args, recorded)
+        current = (await self._reader.read(values)).fields
+        # Any value in the result may be the new object's id. A revocation looks for steps that use these values.
+        made = (self._reader.identity(call, values), *references_in(recorded.model_dump(mode="json")))
+        if _existing(call) is not None:
+            return Outlook(is_gone=True) if _has_changed_nothing(call, current) else Outlook(obstacle=_EXISTED)
         if current is None:
             # As in ``undo``, "not found" counts only if ``read`` has found the object before.
-            was_found = call.snapshot is not None
-            return Outlook(is_gone=was_found, has_looked=was_found)
+            was_found = _left_by(call) is not None
+            return Outlook(is_gone=was_found, has_looked=was_found, changes=made)
 
-        # Any value in the result may be the new object's id. A revocation looks for steps that use these values.
-        made = tuple(references_in(recorded.model_dump(mode="json")))
+        own_values = value_marks(_left_by(call))
         try:
-            check_untouched(call, _left_by(call), current)
+            self._reader.check_untouched(call, _left_by(call), current)
         except UndoConflict as error:
-            obstacle = f"somebody else has changed {error.conflict.names}"
+            obstacle = self._reader.changed_by_others(error.conflict, self._reader.arguments)
             differences = error.conflict.differences
             new_values = [value_mark(each.current) for each in differences]
-            return Outlook(obstacle=obstacle, differences=differences, changes=(*made, *new_values))
-        return Outlook(changes=made)
+            return Outlook(obstacle=obstacle, differences=differences, changes=(*made, *new_values), uses=own_values)
+        return Outlook(changes=made, uses=own_values)
 
     def _values(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> dict[str, object]:
         """The values that ``read`` can ask for. The result is restored only if needed, since restoring can fail."""
@@ -127,3 +180,26 @@ class _Creation:
 def _left_by(call: StepContext) -> JsonObject | None:
     """The fields of the new object right after its call; None if it was not read then."""
     return call.snapshot.after if call.snapshot else None
+
+
+def _existing(call: StepContext) -> JsonObject | None:
+    """The fields that the object had before its call; None if it did not exist, or was not read then."""
+    return call.snapshot.before if call.snapshot else None
+
+
+def _has_changed_nothing(call: StepContext, current: JsonObject | None) -> bool:
+    """Whether a call has left an existing object as it was, or its change is gone."""
+    return is_same(_existing(call), _left_by(call)) or is_same(_existing(call), current)
+
+
+def _check_overwrite_of_existing(call: StepContext, existing: JsonObject, current: JsonObject | None) -> None:
+    """Raise ``UndoConflict`` unless an operator has chosen to run the undo on an object that the call has updated."""
+    conflict = Conflict.of([Difference(name=WHOLE, old=existing, ours=_left_by(call), current=current)])
+    if not is_overwrite_chosen(call, conflict):
+        raise UndoConflict(_EXISTED, conflict)
+
+
+def _is_alike(found: JsonValue, given: object) -> bool:
+    if isinstance(found, str) and isinstance(given, str):
+        return found.strip().casefold() == given.strip().casefold()
+    return found == given

@@ -66,10 +66,10 @@ from countermand.tools.functions import (
     field_of,
     values_for,
 )
-from countermand.tools.objects import Access
+from countermand.tools.objects import Access, lock_of
 from countermand.tools.options import with_options
 from countermand.tools.refusals import Refusals, ResultCheck, matches
-from countermand.tools.restoring import lock_of, with_restore
+from countermand.tools.restoring import with_restore
 from countermand.tools.results import (
     Results,
     as_text,
@@ -266,7 +266,7 @@ def _with_default_timeouts(tool: ToolSpec) -> Execution:
     execution = tool.execution
     if tool.effect is Effect.READ or execution.timeout is not None:
         return execution
-    can_resolve_unknown_outcome = tool.repeatable or tool.probe is not None or tool.reads_first
+    can_resolve_unknown_outcome = tool.repeatable or tool.probe is not None or tool.is_restorable
     if not can_resolve_unknown_outcome:
         # The undo's timeout follows this one.
         return replace(execution, timeout=_PATIENT_TIMEOUT)

@@ -11,15 +11,18 @@ A value is a dict of JSON fields, or None if the object does not exist. Three of
 """
 
 import asyncio
+import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, is_dataclass
-from typing import Any, NamedTuple, cast
+from difflib import get_close_matches
+from typing import Any, NamedTuple, TypeGuard, cast
 
 from pydantic import BaseModel, JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.conflicts import Conflict, Difference, for_display
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.outlook import mark, value_mark
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.model.wording import for_developer
@@ -39,6 +42,14 @@ _LONGEST_LOOK = 5.0
 
 OF_CALL = {"args", "call", "principal"}
 """What each of the user's functions may ask for, besides the call's arguments."""
+
+_OPAQUE = {"args", "call", "result"}
+"""The values that hold more than an object's id."""
+
+_ALIKE = 0.8
+"""How similar two names are if one is a misspelling of the other: ``titel`` and ``title`` have 0.8."""
+
+LEAVE_OUT = "if its provider sets it, as with a timestamp, list only the other fields in fields="
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,16 +109,62 @@ class Reader:
         fields = as_fields(returned)
 
         version_field = self._access.version
-        declared = list(self._access.fields or ())
-        if version_field:
-            declared.append(version_field)
-        if missing := [name for name in declared if name not in fields]:
-            raise ToolRefused(for_developer(f"the object has no field {missing[0]!r}", f"read returns {[*fields]}"))
+        self._check_names(fields)
 
         # The version changes with every write, also with the undo's, so it is never compared.
-        compared = {name: fields[name] for name in self._access.fields or fields if name != version_field}
+        names = [name for name in self._access.fields or fields if name != version_field]
+        compared = {name: fields[name] for name in names if name in fields}
         version = fields[version_field] if version_field else None
         return Reading(compared, version, _by_name(returned))
+
+    def _check_names(self, fields: JsonObject) -> None:
+        """Raise ``ToolRefused`` if an object lacks its version, or a name in ``fields=`` looks misspelled.
+
+        Any other field may be absent, since many providers leave out those that are empty.
+        """
+        declared = self._access.fields or ()
+        others = [name for name in fields if name not in declared]
+        wrong = [name for name in declared if name not in fields and get_close_matches(name, others, cutoff=_ALIKE)]
+        if self._access.version and self._access.version not in fields:
+            wrong.append(self._access.version)
+        if wrong:
+            raise ToolRefused(for_developer(f"the object has no field {wrong[0]!r}", f"read returns {[*fields]}"))
+
+    def identity(self, call: StepContext, values: Mapping[str, object]) -> str:
+        """A digest of all that ``read`` receives for a call, including defaults and the principal.
+
+        Two calls that change one object have the same digest, even if their tools name its id differently. So may an
+        order and a ticket with the same number.
+        """
+        needs = self.callback.needs
+        received = [values[name] for name in needs - _OPAQUE]
+        if needs & _OPAQUE or not needs:
+            # The function picks the object itself, so only the locks tell objects apart.
+            received.append([*call.locks] or call.step_key)
+        return mark(["object", *sorted(mark(to_jsonable_python(value, fallback=str)) for value in received)])
+
+    def check_untouched(self, call: StepContext, ours: JsonObject | None, current: JsonObject) -> None:
+        """Raise ``UndoConflict`` unless a new object is as its call has left it, or an operator overwrites it.
+
+        ``ours`` has the fields that the call has left, or is None if they are not known.
+        """
+        changed = differing_fields(ours, current)
+        conflict = Conflict.of(
+            [Difference(name=name, ours=(ours or {}).get(name), current=current.get(name)) for name in changed]
+        )
+        if not changed or is_overwrite_chosen(call, conflict):
+            return
+        why = "nothing shows whether others have changed it"
+        if ours:
+            why = self.changed_by_others(conflict, self.arguments)
+        raise UndoConflict(f"it was not deleted, because {why}", conflict)
+
+    def changed_by_others(self, conflict: Conflict, given: Collection[str], *, is_certain: bool = True) -> str:
+        """The message for a conflict. ``given`` names the fields that the call was asked to set."""
+        fields = {difference.name.partition(".")[0] for difference in conflict.differences}
+        if self._access.fields is None and fields.isdisjoint({*given, WHOLE}):
+            return for_developer(f"{conflict.names} has changed since the call", LEAVE_OUT)
+        return f"somebody else {'has' if is_certain else 'may have'} changed {conflict.names}"
 
     async def read_until(self, values: Mapping[str, object], is_shown: Callable[[Reading], bool]) -> Reading:
         """Read until a write shows, for a few seconds at most. Returns the last reading."""
@@ -120,6 +177,20 @@ class Reader:
             pause = min(2 * pause, _LONGEST_PAUSE)
             reading = await self.read(values)
         return reading
+
+
+def lock_of(tool: ToolSpec, access: Access) -> str:
+    """The template of the lock by which the sagas that change one object take turns.
+
+    The arguments that ``read`` requires name it: ``read=lambda seat: ...`` gives ``object:seat={seat}``.
+    """
+    parameters = inspect.signature(access.read).parameters
+    identifying: list[str] = []
+    for parameter, source in Reader(tool, access).callback.sources.items():
+        is_required = parameters[parameter].default is inspect.Parameter.empty
+        if is_required and source not in OF_CALL:
+            identifying.append(source)
+    return "object:" + ",".join(f"{name}={{{name}}}" for name in sorted(identifying))
 
 
 def as_fields(returned: object) -> JsonObject:
@@ -161,6 +232,11 @@ def is_json(value: object) -> bool:
     return value is None or isinstance(value, str | int | float)
 
 
+def is_number(value: object) -> TypeGuard[float]:
+    """Whether a value is an ``int`` or a ``float``, and no ``bool``."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
 def is_same(one: JsonValue, other: JsonValue) -> bool:
     """Whether two JSON values are equal. Python's ``==`` alone would miss a change from True to 1."""
     if isinstance(one, dict) and isinstance(other, dict):
@@ -186,24 +262,14 @@ def pick(fields: JsonObject | None, names: Collection[str]) -> JsonObject:
     return {name: value_of(fields, name) for name in names}
 
 
-def check_untouched(call: StepContext, ours: JsonObject | None, current: JsonObject) -> None:
-    """Raise ``UndoConflict`` unless a new object is as its call has left it, or an operator has chosen to overwrite.
-
-    ``ours`` has the fields that the call has left, or is None if they are not known.
-    """
-    changed = differing_fields(ours, current)
-    conflict = Conflict.of(
-        [Difference(name=name, ours=(ours or {}).get(name), current=current.get(name)) for name in changed]
-    )
-    if not changed or is_overwrite_chosen(call, conflict):
-        return
-    why = f"somebody else has changed {conflict.names}" if ours else "nothing shows whether others have changed it"
-    raise UndoConflict(f"it was not deleted, because {why}", conflict)
-
-
 def is_overwrite_chosen(call: StepContext, conflict: Conflict) -> bool:
     """Whether an operator has chosen to overwrite this very conflict. Any further change gives another fingerprint."""
     return call.overwrite == conflict.fingerprint
+
+
+def value_marks(fields: JsonObject | None) -> tuple[str, ...]:
+    """The marks by which a preview recognizes the values that a call has set, whatever tool looks at them."""
+    return tuple(value_mark(for_display(value, name)) for name, value in (fields or {}).items())
 
 
 def check_returned(role: str, returned: object) -> None:

@@ -8,6 +8,8 @@ reads the object before and after the call, and its undo compares these two valu
     labels    []        ["bug"]   ["urgent"]  leaves it alone, and reports a conflict
     body      "x"       "x"       "y"         ignores it: the call has not changed it
 
+Nested objects are compared by path; see ``paths.py``.
+
 If the call got no answer, there is no value after it. The values that the call was to set then take its place. Any
 other difference may be the call's work or a person's, so it is left alone and reported.
 
@@ -16,13 +18,15 @@ the call has written. ``call.snapshot`` is what ``before`` has returned, or late
 no reading from before the call, as when it makes a call again after a reset of its workflow.
 """
 
-import inspect
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import cast
 
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel
 
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.conflicts import Conflict, Difference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, UndoConflict
 from countermand.saga.model.outlook import Cell, Outlook, mark, value_mark
@@ -32,6 +36,7 @@ from countermand.saga.model.wording import for_developer
 from countermand.tools.functions import Callback, Function, arguments_of, values_for
 from countermand.tools.objects import (
     ABSENT,
+    LEAVE_OUT,
     OF_CALL,
     WHOLE,
     Access,
@@ -39,14 +44,15 @@ from countermand.tools.objects import (
     Reading,
     as_fields,
     check_returned,
-    check_untouched,
     differing_fields,
     is_json,
+    is_number,
     is_overwrite_chosen,
     is_same,
     pick,
-    value_of,
+    value_marks,
 )
+from countermand.tools.paths import FieldChange, as_merge_patch, changes_between, restored_fields
 from countermand.tools.results import Results
 
 
@@ -61,26 +67,13 @@ def with_restore(tool: ToolSpec, access: Access, results: Results) -> ToolSpec:
         preview=restorer.preview,
         # The saga runs ``before`` ahead of each call, and can then undo the call without its result.
         reads_first=True,
+        is_restorable=True,
         tracking=Tracking(
             before=restorer.before,
             after=restorer.after,
             write_stale=restorer.write_stale if access.version else None,
         ),
     )
-
-
-def lock_of(tool: ToolSpec, access: Access) -> str:
-    """The template of the lock by which the sagas that change one object take turns.
-
-    The arguments that ``read`` requires identify the object: ``read=lambda seat: ...`` gives ``object:seat={seat}``.
-    """
-    parameters = inspect.signature(access.read).parameters
-    identifying: list[str] = []
-    for parameter, source in Reader(tool, access).callback.sources.items():
-        is_required = parameters[parameter].default is inspect.Parameter.empty
-        if is_required and source not in OF_CALL:
-            identifying.append(source)
-    return "object:" + ",".join(f"{name}={{{name}}}" for name in sorted(identifying))
 
 
 class _Restorer:
@@ -153,7 +146,7 @@ class _Restorer:
         In the returned snapshot, ``before`` has the old value of each changed field. ``after`` has the new value only
         where that is the call's own, so the undo reports any other changed field as a conflict.
 
-        Returns None if no change shows, since the read may lag behind the call. The undo then infers the change.
+        If no change shows, the read may lag behind the call. The snapshot then stays whole, and only notes that.
         """
         if call.snapshot is None:
             return None
@@ -172,11 +165,11 @@ class _Restorer:
         # believed. In any other case without a change, the read may have returned the value from before the call.
         was_set_already = bool(intended) and not differing_fields(pick(before, intended), intended)
         if not (changed or was_set_already):
-            return None
+            return call.snapshot.model_copy(update={"showed_no_change": True})
 
         if self._sets is not None:
-            # These are not the values that were read: a person may have changed one between the call and the read.
-            ours = pick(intended, changed)
+            # Not the intended values: a provider may normalize them, as Kubernetes stores "0.5" as "500m".
+            ours = pick(after, changed)
         else:
             # Say the tool takes ``title`` and ``body``, and the call passes only a title. A new body is then probably
             # a person's work, so it is left out of ``ours``. But a body that is empty now counts as ours: the tool may
@@ -237,7 +230,9 @@ class _Restorer:
         values = values_for(args, call)
         reading = await self._reader.read(values)
         change = await self._change(call, args, call.snapshot, reading.fields)
-        if change.is_gone(reading.fields):
+        counters = self._counters_in(args, change)
+        if change.is_gone(reading.fields) and not counters:
+            self._check_fields_exist(call.snapshot, reading)
             return Undone(effective=False)
 
         # With this version, the provider rejects our write if somebody changes the object after our read.
@@ -248,42 +243,71 @@ class _Restorer:
             # The object is gone now, or it was gone after the call and somebody has created it again.
             await self._undo_deletion(call, values, change, reading.fields)
         else:
-            await self._undo_update(call, values, change, reading.fields)
-        return Undone(effective=True)
+            await self._undo_update(call, args, values, change, reading.fields)
+        # Reading a counter back does not show whether the write has erased an increment.
+        return UndoOutput(effective=True, evidence="returned") if counters else Undone(effective=True)
+
+    def _check_fields_exist(self, snapshot: Snapshot, reading: Reading) -> None:
+        """Raise ``ToolRefused`` if a call seems to have changed nothing only because ``fields=`` has wrong names."""
+        if snapshot.showed_no_change and reading.fields == {} and self._access.fields:
+            advice = f"read returns {[*reading.returned]}"
+            raise ToolRefused(for_developer("its object has none of the fields in fields=", advice))
+
+    def _counters_in(self, args: BaseModel, change: "_Change") -> list[FieldChange]:
+        """The numbers to which a call has probably added an amount, as ``reserve(quantity=1)`` does to the stock.
+
+        That is so if the call has a number that no field has got, and a field has got a number that the call lacks.
+        """
+        if self._sets is not None:
+            return []
+        given = self._numbers_in(args)
+        new_values = [each.ours for each in change.fields]
+        has_amount = any(number not in new_values for number in given)
+        return [each for each in change.fields if has_amount and each.is_numeric and each.ours not in given]
+
+    def _numbers_in(self, args: BaseModel) -> list[float]:
+        return [value for value in self._new_values_in(args).values() if is_number(value)]
+
+    def _why_unsafe(self, call: StepContext, args: BaseModel, change: "_Change", current: JsonObject | None) -> str:
+        """Why the old values must not be written even where the object has the call's; empty if they may."""
+        if doubt := _why_in_doubt(call):
+            return doubt
+        amounts = [abs(number) for number in self._numbers_in(args)]
+        for counter in self._counters_in(args, change):
+            step = abs(cast("float", counter.ours) - cast("float", counter.old))
+            # Say the call takes 1 from a stock of 10. If it was 8 afterwards, or is 10 now, others have changed it too.
+            if counter.is_restored_in(current) or not any(math.isclose(step, amount) for amount in amounts):
+                advice = "declare a counter as compensable, with its inverse; for any other number, pass sets="
+                return for_developer(f"{'.'.join(counter.path)} looks like a counter that others have changed", advice)
+        return ""
 
     async def preview(self, call: StepContext, args: BaseModel, _result: BaseModel | None) -> Outlook:
         """Show what the undo of a committed call would find. This only reads."""
         if call.snapshot is None:
             raise ToolRefused("the value before the call is not known")
-        current = await self._current_fields(call, args)
+        values = values_for(args, call)
+        reading = await self._reader.read(values)
+        current = reading.fields
         change = await self._change(call, args, call.snapshot, current)
+        identity = self._reader.identity(call, values)
+        # By these marks, a revocation orders the undos of the sagas that may have changed this object.
+        marks = (identity, *(mark(["lock", name]) for name in call.locks))
 
-        # The undo of a creation deletes the object, so a field that the call has not set counts too.
-        all_fields = (change.ours or {}) | (current or {})
-        names = all_fields if change.old is None else change.old
-        differences = [
-            Difference(
-                name=name,
-                old=value_of(change.old, name),
-                ours=value_of(change.ours, name),
-                current=value_of(current, name),
-            )
-            for name in names
-        ]
+        fields = change.fields if change.old is not None else change.fields_to_delete(current)
+        if not fields:
+            self._check_fields_exist(call.snapshot, reading)
+            # Without a reading after the call, a newer saga may only have hidden its change.
+            return Outlook(is_gone=True, changes=() if call.snapshot.has_after else marks)
 
         # ``change.deletes`` is what the saga has seen, and ``access.deletes`` is what the tool declares.
         can_create_again = change.deletes and self._access.deletes
         is_deleted = current is None and bool(change.old) and not can_create_again
-        # Calls that change one object have the same lock, so their cells get the same owner.
-        owner: JsonValue = [*call.locks] or call.step_key
-        cells = tuple(Cell.of(owner, each) for each in differences)
+        cells = tuple(Cell.of(identity, each.compared_with(current)) for each in fields)
         return Outlook(
-            is_gone=not differences,
             cells=cells,
-            obstacle="its object was deleted" if is_deleted else "",
-            # By these marks, a revocation orders the undos of the sagas that have changed this object.
-            changes=tuple(mark(["lock", name]) for name in call.locks),
-            uses=tuple(value_mark(cell.shown.ours) for cell in cells),
+            obstacle="its object was deleted" if is_deleted else self._why_unsafe(call, args, change, current),
+            changes=marks,
+            uses=(*value_marks(change.ours), *(value_mark(cell.shown.ours) for cell in cells)),
         )
 
     async def write_stale(self, call: StepContext, args: BaseModel) -> bool:
@@ -315,7 +339,8 @@ class _Restorer:
         if self._sets is not None:
             return as_fields(await self._sets(values_for(args, call)))
         given = self._new_values_in(args)
-        return as_fields({name: value for name, value in given.items() if name in (fields or ())})
+        names = {*(fields or ()), *(self._access.fields or ())}
+        return as_fields({name: value for name, value in given.items() if name in names})
 
     async def _change(
         self, call: StepContext, args: BaseModel, snapshot: Snapshot, current: JsonObject | None
@@ -348,34 +373,56 @@ class _Restorer:
         return _Change(old=pick(before, suspects), ours=ours)
 
     async def _undo_update(
-        self, call: StepContext, values: Mapping[str, object], change: "_Change", current: JsonObject
+        self, call: StepContext, args: BaseModel, values: Mapping[str, object], change: "_Change", current: JsonObject
     ) -> None:
-        """Restore each field that still has the call's value. Then raise ``UndoConflict`` for the other fields."""
-        old = change.old or {}
-        ours = change.ours or {}
-        not_restored = differing_fields(old, pick(current, old))
-        still_ours = [name for name in not_restored if name in ours and is_same(ours[name], value_of(current, name))]
-        of_others = [name for name in not_restored if name not in still_ours]
-        conflict = change.conflict_in(of_others, current)
+        """Restore each value that is still the call's. Then raise ``UndoConflict`` for the others."""
+        if why_unsafe := self._why_unsafe(call, args, change, current):
+            conflict = Conflict.of([each.compared_with(current) for each in change.fields])
+            if not is_overwrite_chosen(call, conflict):
+                raise UndoConflict(why_unsafe, conflict)
+            await self._restore(values, change, change.fields, current)
+            return
+
+        not_restored = [each for each in change.fields if not each.is_restored_in(current)]
+        still_ours = [each for each in not_restored if each.is_intact_in(current)]
+        of_others = [each for each in not_restored if not each.is_intact_in(current)]
+        conflict = Conflict.of([each.compared_with(current) for each in of_others])
         may_overwrite = is_overwrite_chosen(call, conflict)
 
-        to_restore = pick(old, not_restored if may_overwrite else still_ours)
-        if to_restore:
-            await self._set(values, to_restore)
-            await self._verify(values, to_restore)
+        await self._restore(values, change, not_restored if may_overwrite else still_ours, current)
 
         if of_others and not may_overwrite:
-            # With ``sets``, a provider that adjusts a value looks like a person who has changed it.
-            is_certain = self._sets is None and all(name in ours for name in of_others)
-            has = "has" if is_certain else "may have"
-            raise UndoConflict(f"somebody else {has} changed {conflict.names}", conflict)
+            intended = await self._intended(call, args, current)
+            # Without a reading after the call, a value that its provider has normalized looks like a person's.
+            was_read = call.snapshot is not None and call.snapshot.has_after
+            is_certain = was_read and all(each.is_known for each in of_others)
+            raise UndoConflict(self._reader.changed_by_others(conflict, intended, is_certain=is_certain), conflict)
+
+    async def _restore(
+        self, values: Mapping[str, object], change: "_Change", fields: Sequence[FieldChange], current: JsonObject
+    ) -> None:
+        """Write the old values of these fields, and read them back."""
+        if not fields:
+            return
+        await self._set(values, restored_fields(fields, change.old or {}, current))
+
+        # A provider that replaces a nested object has now dropped the keys that the call has added to it. One that
+        # merges it still has them, and removes them only for null.
+        if added_keys := [each for each in fields if len(each.path) > 1 and each.old == ABSENT]:
+            reading = await self._reader.read(values)
+            merged = reading.fields or {}
+            if remaining := [each for each in added_keys if each.is_intact_in(merged)]:
+                wanted = restored_fields(remaining, change.old or {}, merged)
+                patch = {name: as_merge_patch(value, merged[name]) for name, value in wanted.items()}
+                await self._set({**values, "version": reading.version}, patch)
+        await self._verify(values, fields)
 
     async def _undo_creation(
         self, call: StepContext, values: Mapping[str, object], change: "_Change", current: JsonObject
     ) -> None:
         """Delete the object that the call has created, unless somebody has changed it since."""
-        # An empty ``ours`` means that no value of the call is known, for which ``check_untouched`` takes None.
-        check_untouched(call, change.ours or None, current)
+        is_known = bool(change.ours) and not _why_in_doubt(call)
+        self._reader.check_untouched(call, change.ours if is_known else None, current)
         if self._delete is None:
             raise ToolRefused("the call has created its object, and the tool no longer declares delete=")
 
@@ -399,12 +446,12 @@ class _Restorer:
                 raise UndoConflict("the object has been gone since the call, whose tool lacks deletes=True", conflict)
             raise UndoConflict("the object has been deleted", conflict)
 
-        is_as_call_left_it = change.deletes and current is None
+        is_as_call_left_it = change.deletes and current is None and not call.may_be_redone
         conflict = _existence(old, None, current)
         if not is_as_call_left_it and not is_overwrite_chosen(call, conflict):
             raise UndoConflict(f"somebody else {'has created' if current else 'may have deleted'} the object", conflict)
         await self._set(values, old)
-        await self._verify(values, old)
+        await self._verify(values, change.fields)
 
     async def _set(self, values: Mapping[str, object], fields: JsonObject) -> None:
         """Call the user's ``write``. It gets None for a field to remove, and a value without fields as it is."""
@@ -412,18 +459,30 @@ class _Restorer:
         value = written.get(WHOLE, written)
         check_returned("write", await self._write({**values, "value": value}))
 
-    async def _verify(self, values: Mapping[str, object], wanted: JsonObject) -> None:
-        """Raise ``UndoConflict`` unless the old values show. The provider may have ignored or merged them."""
+    async def _verify(self, values: Mapping[str, object], fields: Sequence[FieldChange]) -> None:
+        """Raise ``UndoConflict`` unless the old values show. The provider may have ignored or replaced them."""
 
-        def wrong(reading: Reading) -> list[str]:
-            return differing_fields(wanted, pick(reading.fields, wanted))
+        def wrong(reading: Reading) -> list[FieldChange]:
+            return [each for each in fields if not each.is_restored_in(reading.fields)]
 
         reading = await self._reader.read_until(values, lambda reading: not wrong(reading))
-        if names := wrong(reading):
-            shown = [Difference(name=name, old=wanted[name], current=value_of(reading.fields, name)) for name in names]
-            conflict = Conflict.of(shown, can_be_overwritten=False)
+        if not_shown := wrong(reading):
+            conflict = Conflict.of([each.compared_with(reading.fields) for each in not_shown], can_be_overwritten=False)
             message = f"the provider has accepted the old value of {conflict.names}, but does not show it"
-            raise UndoConflict(message, conflict)
+            was_absent = all(each.old in (ABSENT, None) for each in not_shown)
+            advice = "let write remove a field whose value is None" if was_absent else LEAVE_OUT
+            raise UndoConflict(for_developer(message, advice), conflict)
+
+
+def _why_in_doubt(call: StepContext) -> str:
+    """Why the values that a saga has read do not say what to undo; empty if they do."""
+    if call.may_be_redone:
+        return "the call got no answer, and somebody may have made the same change since the rollback"
+    if call.snapshot is not None and call.snapshot.showed_no_change:
+        # Say a run sets a price from 10 to 20, and the next one sets 30. If ``read`` lags, that would restore 10.
+        why = "its change did not show after the call, so it may be somebody else's, or the old value may be outdated"
+        return for_developer(why, "read must not use a cache or a replica")
+    return ""
 
 
 @dataclass(frozen=True)
@@ -440,6 +499,28 @@ class _Change:
     ours: JsonObject | None
     deletes: bool = False
 
+    @property
+    def fields(self) -> list[FieldChange]:
+        """Each value that it has changed."""
+        if self.old is None:
+            return [*changes_between({}, self.ours or {})]
+        ours = pick(None, self.old) if self.deletes else self.ours or {}
+        fields: list[FieldChange] = []
+        for name, old in self.old.items():
+            if name in ours:
+                fields += changes_between(old, ours[name], (name,))
+            else:
+                fields.append(FieldChange((name,), old, None, is_known=False))
+        return fields
+
+    def fields_to_delete(self, current: JsonObject | None) -> list[FieldChange]:
+        """Each value that goes with a new object, including those that it has got since the call."""
+        since = changes_between(self.ours or {}, current or self.ours or {})
+        added = [FieldChange(each.path, ABSENT, ABSENT) for each in since if each.old == ABSENT]
+        # An empty object that has got keys is represented by those.
+        parents = {each.path[:length] for each in added for length in range(len(each.path))}
+        return [*(each for each in self.fields if each.path not in parents), *added]
+
     def is_gone(self, current: JsonObject | None) -> bool:
         """Whether nothing of the call remains in the object. ``current`` is None if the object does not exist."""
         if self.old is None:
@@ -447,28 +528,16 @@ class _Change:
         if current is None:
             # If the call has changed nothing, it does not matter that somebody has deleted the object.
             return not self.old and not self.deletes
-        return not differing_fields(self.old, pick(current, self.old))
+        return all(each.is_restored_in(current) for each in self.fields)
 
     def is_intact(self, current: JsonObject | None) -> bool:
         """Whether the object is as the call has left it."""
         if current is None or self.ours is None:
             return self.deletes and current is None
-
-        # All fields of a new object are the call's.
-        changed = current if self.old is None else self.old
-        # A changed field without a value of ours may be a person's work, so nothing shows that the call has landed.
-        knows_every_value = self.ours.keys() >= (self.old or {}).keys()
-        return knows_every_value and not differing_fields(self.ours, pick(current, changed))
-
-    def conflict_in(self, names: Collection[str], current: JsonObject) -> Conflict:
-        old = self.old or {}
-        ours = self.ours or {}
-        return Conflict.of(
-            [
-                Difference(name=name, old=old.get(name), ours=ours.get(name), current=value_of(current, name))
-                for name in names
-            ]
-        )
+        if self.old is None:
+            # All fields of a new object are the call's.
+            return is_same(self.ours, current)
+        return all(each.is_intact_in(current) for each in self.fields)
 
 
 def _existence(old: JsonObject | None, ours: JsonObject | None, current: JsonObject | None) -> Conflict:

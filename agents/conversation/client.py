@@ -59,8 +59,9 @@ from countermand.saga.model.types import Effect, Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.recovery.sagas import read_report, read_saga
-from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
+from countermand.saga.recovery.undo_saga import NotRevocable, revocable, tools_for
 from countermand.saga.requests import check_key
+from countermand.saga.revocation.client import revoke
 
 POLL_INTERVAL = timedelta(milliseconds=100)
 """The time between two queries for the ledger of a running saga."""
@@ -507,7 +508,9 @@ async def _undo(client: Client, saga: _Saga, actor: str) -> tuple[WithdrawnEffec
         with suppress(WorkflowFailureError):
             await handle.result()
     elif saga.is_undoable and await revocable(client, saga.id):
-        await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON)
+        # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
+        with suppress(NotRevocable):
+            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON)
 
     if not saga.effects:
         return ()

@@ -51,7 +51,8 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.policy.limits import Expense, SessionState
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import revocable, revoke, tools_for
+from countermand.saga.recovery.undo_saga import revocable, tools_for
+from countermand.saga.revocation.client import revoke
 from countermand.tools.registry import HOW_TO_REGISTER
 
 _FIRST_PAGE = 16

@@ -53,7 +53,6 @@ from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.usage import ModelBudgets
 from countermand.saga.recovery.sagas import SagaNotFound
-from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.settings import Settings
 from countermand.tools.adapters.saga_tool import running_undo
 from countermand.tools.loading import load_graph
@@ -530,16 +529,18 @@ class Countermand:
         )
         return await run_to_end(client, checked, state, self.task_queue)
 
-    async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
+    async def arevoke(self, saga_id: str, *, by: str, reason: str, despite_conflicts: bool = False) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
         Args:
             saga_id: The saga. Check first that your user may revoke it.
             by: Who decided, for the audit log.
             reason: The reason, for the audit log.
+            despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
         Raises:
-            NotRevocable: It did not commit, or did nothing that can be undone.
+            NotRevocable: It did not commit, did nothing that can be undone, or has a conflict; or its policy has
+                ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
             ToolMissing: This process does not have one of its undos.
 
         Example::
@@ -549,12 +550,14 @@ class Countermand:
             report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
             assert report.state == "compensated"
         """
+        from countermand.saga.revocation.client import revoke
+
         actor = f"operator:{checked_id('by', by)}"
         client = await self.client()
         for step in await all_steps(client, saga_id):
             # This raises ``ToolMissing`` now. Otherwise the revocation would wait forever for a worker with the tool.
             tools_of(client).named(step.tool)
-        return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
+        return await revoke(client, saga_id, by=by, actor=actor, reason=reason, despite_conflicts=despite_conflicts)
 
     async def apreview_revoke(self, selection: "Selection", *, by: str) -> "Revocation":
         """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.
@@ -580,7 +583,7 @@ class Countermand:
         return await preview_revoke(await self.client(), own, actor=_actor(by, selection))
 
     async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "Revocation":
-        """Revoke the sagas that a preview has promised to undo, and wait for the report. A repeat undoes nothing more.
+        """Revoke those sagas of a preview that can be undone, and wait for the report. A repeat undoes nothing more.
 
         Args:
             preview_id: The ``id`` of the preview. Check first that it is that of your user.

@@ -48,7 +48,7 @@ from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.saga.revocation.job import RevocationJob, read_preview, revoke_chosen
+from countermand.saga.revocation.job import RevocationCheck, RevocationJob, read_preview, revoke_chosen
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
@@ -151,6 +151,7 @@ class CountermandPlugin(SimplePlugin):
                 StoredData,
                 UndoSaga,
                 RevocationJob,
+                RevocationCheck,
                 ResidualsWorkflow,
                 CompletionDelivery,
                 LimitsWorkflow,

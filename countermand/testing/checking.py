@@ -16,7 +16,7 @@ from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from itertools import groupby
+from itertools import combinations, groupby
 from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
@@ -57,6 +57,8 @@ _FIXES = {
     "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
     "results": "{}: its declaration misjudges its errors: add the lines below",
     "blind": "{}: its probe misses the call's effect, so a lost answer would double it: repair probe=",
+    "lag": "{}: its read does not show the call's change: read without a cache or a replica, and check fields=",
+    "counter": "{}: it changes a counter, which no old value can restore: declare it compensable, with its inverse",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
     Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
@@ -328,6 +330,8 @@ class _Checker:
                 reviewer.needs_checkpointer = True
         if missed:
             trial = trial.model_copy(update={"fix": _FIXES["blind"].format(missed[0])})
+        if lagging := [write.tool.name for write in run.injector.writes if write.has_lagging_read]:
+            trial = trial.model_copy(update={"fix": _FIXES["lag"].format(lagging[0]), "verified": False})
         return trial, run.injector.writes
 
     def _invalid_arguments(self, writes: Sequence[Write]) -> Iterator[ArgumentOverride]:
@@ -422,7 +426,7 @@ class _Checker:
                 saga_ids.append(played.saga_ids)
                 states.append(await run.injector.state())
                 writes = [write for write in run.injector.writes if write.call.saga_id in played.saga_ids]
-                gap = self._misjudged("all", Fault.OTHER_CUSTOMERS, writes)
+                gap = self._misjudged("all", Fault.OTHER_CUSTOMERS, writes) or _counter_among(run.injector.writes)
                 if gap or played.problem or not played.saga_ids:
                     await run.revoke(list(run.reports))
                     note = f"not tried, since it can't be repeated: {played.problem or 'it makes no call'}"
@@ -586,7 +590,7 @@ class _Checker:
             # tool has no undo, and a ``restorable`` one takes neither a key nor a probe.
             if write.is_irreversible:
                 yield _FIXES["probe"].format(write.tool.name)
-            elif write.tool.reads_first:
+            elif write.tool.is_restorable:
                 yield _FIXES["sets"].format(write.tool.name)
             else:
                 yield _FIXES["key"].format(write.tool.name)
@@ -609,6 +613,20 @@ class _Checker:
         if is_affected and works_without_fault and fault in _FIXES:
             return _FIXES[fault].format(tool)
         return _FIXES["undo"].format(tool)
+
+
+def _counter_among(writes: Sequence[Write]) -> Trial | None:
+    """Return a gap if equal calls of a ``restorable`` tool have given a number different values."""
+    for earlier, later in combinations(writes, 2):
+        if not (later.tool.is_restorable and (earlier.tool.name, earlier.args) == (later.tool.name, later.args)):
+            continue
+        earlier_numbers = earlier.changed_numbers
+        for name, number in later.changed_numbers.items():
+            if earlier_numbers.get(name, number) != number:
+                remains = (f"equal calls have set {name or 'the value'} to {earlier_numbers[name]} and to {number}",)
+                fix = _FIXES["counter"].format(later.tool.name)
+                return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+    return None
 
 
 def _are_refusals_of(saga_ids: Collection[str], left: Sequence[tuple[Write, Residual]]) -> bool:

@@ -38,6 +38,7 @@ from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
 from countermand.saga.model.values import load_recorded
 from countermand.testing.playing import ToolInterceptor, failure, input_of
+from countermand.tools.paths import changes_between
 
 T = TypeVar("T")
 
@@ -132,6 +133,20 @@ class Write:
         """Whether its effect is meant to remain."""
         return self.tool.effect is Effect.IRREVERSIBLE
 
+    @property
+    def has_lagging_read(self) -> bool:
+        """Whether the call has changed the state, and its ``read`` has not shown that."""
+        return bool(self.changed) and self.call.snapshot is not None and self.call.snapshot.showed_no_change
+
+    @property
+    def changed_numbers(self) -> dict[str, JsonValue]:
+        """The new value of each number that the call has changed in its object, by path."""
+        snapshot = self.call.snapshot
+        if snapshot is None or not snapshot.has_after:
+            return {}
+        changes = changes_between(snapshot.before or {}, snapshot.after or {})
+        return {".".join(each.path): each.ours for each in changes if each.is_numeric}
+
     def can_have(self, fault: Fault) -> bool:
         """Whether one of ``FAULTS_AT_A_WRITE`` can happen at this write."""
         if fault is Fault.REPEATED_REQUEST:
@@ -143,8 +158,15 @@ class Write:
             return not (self.is_irreversible and self.tool.outbox)
         if fault is Fault.LOST_ANSWER:
             return True
+        if fault is Fault.LATE_REQUEST and self._is_found_by_value:
+            # Such an effect is reported, and not undone: the user may have made it after the rollback.
+            return False
         # The other faults test an undo.
         return not self.is_irreversible
+
+    @property
+    def _is_found_by_value(self) -> bool:
+        return self.tool.is_restorable or (self.tool.probes_by_arguments and not self.tool.undoes_by_key)
 
     @property
     def undo_call(self) -> StepContext:
@@ -205,7 +227,7 @@ class FaultInjector(ToolInterceptor):
         tool = write.tool
         later = self.writes[self.writes.index(write) + 1 :]
         is_intact = bool(write.changed) and not any(other.changed & write.changed for other in later)
-        if tool.probe is None or tool.reads_first or not is_intact:
+        if tool.probe is None or tool.is_restorable or not is_intact:
             return False
         # An error shows when the undo is verified.
         with suppress(Exception):

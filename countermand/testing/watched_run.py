@@ -20,7 +20,7 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import LASTING, Residual, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, revoke_as
 from countermand.testing.faults import FaultInjector, State, Write, differing
 from countermand.testing.playing import final_report
 
@@ -64,10 +64,12 @@ class WatchedRun:
     async def revoke(self, saga_ids: Sequence[str]) -> None:
         """Revoke those of the sagas that have committed, the last one first."""
         self.injector.restore_tools()
+        # The undos are under test, so neither a preview nor ``four_eyes`` may keep them from running.
+        why = Revoked(by="test", actor="operator:test")
         for saga_id in reversed(saga_ids):
             if self.reports[saga_id].state in LASTING:
                 with suppress(NotRevocable):  # The saga has only irreversible steps.
-                    report = await self.sagas.arevoke(saga_id, by="test", reason="the test's run has ended")
+                    report = await revoke_as(self.client, saga_id, why, "the test's run has ended")
                     self.reports[saga_id] = await self._final_report(report)
 
     def left_to_a_person(self) -> list[tuple[Write, Residual]]:

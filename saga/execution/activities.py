@@ -396,7 +396,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: 
         result = stored.result
         answered = result is not None
 
-        if tool.reads_first:
+        if tool.is_restorable:
             # This undo writes the snapshot back, so it needs neither a result nor a probe.
             undone = await tool.undo(call, args, None)
             return judge_restore(undone, call, answered=answered, last_check=step.is_last_check)
@@ -405,7 +405,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: 
             undo = partial(undo_on_evidence, tool, tool.undo, call, args, is_check=step.check is not None)
         else:
             undo = partial(tool.undo, call, args, recorded_result(tool, result))
-        if answered and stored.snapshot is not None:
+        if answered and stored.snapshot is not None and stored.snapshot.has_after:
             # The object was read after the call. Such an undo reads it too, which takes the place of a probe. An
             # object that was seen and is now gone needs no second check: that could delete a new one with the same id.
             undone = await undo()
@@ -469,7 +469,7 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
 
         result = None
         # An object's value does not show who has set it, so it replaces a call's result only after a lost answer.
-        if probed.result is not None and (step.recovering or not tool.reads_first):
+        if probed.result is not None and (step.recovering or not tool.is_restorable):
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
             with suppress(Unrecordable):
                 result = result_payload(tool, probed.result)

@@ -301,7 +301,7 @@ def fault_kind_of(error: ActivityError) -> FaultKind:
     return next((kind for kind in FaultKind if kind in reason.details), FaultKind.UNRECOGNIZED)
 
 
-def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None) -> UndoInput:
+def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None, is_reported: bool) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     given = slim([step.recorded()], INLINE_BYTES)[0]
     can_find_effect_without_result = step.tool.undoes_by_key or step.tool.probe is not None
@@ -315,6 +315,7 @@ def _undo_input(step: Step, attempt: int, *, spent: bool, overwrite: str | None)
             "undo_reference": step.wait.pending.reference if step.wait else None,
             "attempt": attempt,
             "overwrite": overwrite,
+            "may_be_redone": is_reported and step.is_undo_for_unanswered_attempt,
         }
     )
     return UndoInput(
@@ -338,7 +339,12 @@ def _without_result(step: RecordedStep) -> RecordedStep:
 
 
 async def call_undo(
-    step: Step, *, attempt: int | None = None, spent: bool = False, overwrite: str | None = None
+    step: Step,
+    *,
+    attempt: int | None = None,
+    spent: bool = False,
+    overwrite: str | None = None,
+    is_reported: bool = False,
 ) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``. Raises ``ActivityError``.
 
@@ -347,6 +353,7 @@ async def call_undo(
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
         spent: For a reservation against a daily limit: whether it has to stay counted.
         overwrite: The fingerprint of a conflict that an operator has decided to overwrite.
+        is_reported: Whether the saga's caller has the report of the rollback already.
     """
     if attempt is None:
         max_attempts = step.tool.undo_attempts
@@ -361,7 +368,7 @@ async def call_undo(
     undo = partial(
         workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
-        _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite),
+        _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
         result_type=UndoOutput,
         activity_id=activity_id,
         summary=f"undo of step {step.no}, {step.tool.name}",

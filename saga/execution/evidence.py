@@ -27,7 +27,8 @@ from pydantic import BaseModel
 from temporalio import activity
 
 from countermand.saga.model.activity_inputs import Evidence, UndoOutput
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
@@ -181,6 +182,9 @@ def judge_restore(undone: Undone, call: StepContext, *, answered: bool, last_che
     If the undo has found no trace of a call that has answered, its read may lag. A second check then follows, unless
     there is a harmless explanation.
     """
+    if isinstance(undone, UndoOutput):
+        # The undo knows that its read proves less than usual, as for a counter.
+        return undone
     evidence: Evidence = "returned"
     if undone.effective or last_check or _explains_no_trace(call):
         evidence = "verified"
@@ -241,6 +245,7 @@ async def _undo_by_probe(tool: ToolSpec, undo: _Undo, call: StepContext, args: B
     if probed.answer is not ProbeAnswer.NOT_LANDED:
         if was_pending_until_now:
             return await _undo_finished(tool, undo, call, args, probed.result)
+        _check_is_own_effect(tool, call)
         return await undo(call, args, probed.result)
 
     if was_pending_until_now and not probed.failure:
@@ -251,6 +256,18 @@ async def _undo_by_probe(tool: ToolSpec, undo: _Undo, call: StepContext, args: B
         # An undo by key can't hit another effect, and a pending undo has to be polled to its end.
         return await undo(call, args, None)
     return _NEVER_LANDED
+
+
+def _check_is_own_effect(tool: ToolSpec, call: StepContext) -> None:
+    """Raise ``UndoConflict`` if the effect that a probe has found may be the user's, unless an operator has decided.
+
+    Say a booking times out, and its run is rolled back. The user reads that, and books again. A probe that looks for
+    the booking's arguments can't tell the new booking from a late request.
+    """
+    is_proven = not (call.may_be_redone and tool.probes_by_arguments) or tool.undoes_by_key
+    conflict = Conflict.of([])
+    if not is_proven and call.overwrite != conflict.fingerprint:
+        raise UndoConflict("its probe finds an equal effect, which somebody may have made since the rollback", conflict)
 
 
 async def _withdraw(tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel) -> Undone:

@@ -245,15 +245,15 @@ class ResidualsWorkflow:
     def _unlock_conflicts(self) -> None:
         """Let other sagas change an object while its conflict waits for a person, which may take days.
 
-        Only the steps of ``restorable`` tools (``reads_first``) can allow that. Their undos compare the values again,
-        and so would notice another saga's change.
+        Only the steps of ``restorable`` tools can allow that. Their undos compare the values again, and so would
+        notice another saga's change.
         """
         waiting = waiting_undos(self._steps)
         unlocked: list[Step] = []
         for step in self._held:
             # A step is stopped by its own conflict, or by that of the step which it waits for.
             blocker = waiting.get(step, step)
-            if blocker.conflict is not None and step.tool.reads_first:
+            if blocker.conflict is not None and step.tool.is_restorable:
                 unlocked.append(step)
         self._ledger.locks.release(unlocked)
 

@@ -78,8 +78,9 @@ def failure_of(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unrecordabl
     """
     message = masked_refusal(well_formed(str(error)[:SEARCHED_CHARACTERS]))
     if isinstance(error, PresumedRefusal):
-        # The call probably had no effect. An undo by key is harmless if that is true, so it runs as a precaution.
-        can_undo_safely = tool.undo is not None and tool.undoes_by_key
+        # The call probably had no effect. An undo by key is harmless if that is true, and so is one that compares the
+        # object with its earlier value. These run as a precaution.
+        can_undo_safely = tool.undo is not None and (tool.undoes_by_key or tool.is_restorable)
         outcome = Outcome.UNKNOWN if can_undo_safely else Outcome.REFUSED
         return CallFailure(message=message, outcome=outcome, busy=error.busy, retry_after=error.retry_after)
 

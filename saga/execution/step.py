@@ -300,6 +300,13 @@ class Step:
         return self.may_land_late or self.evidence == "doubtful"
 
     @property
+    def is_undo_for_unanswered_attempt(self) -> bool:
+        """True if the next undo looks for an effect that the provider has never confirmed or accepted."""
+        if self.call.reference is not None:
+            return False
+        return self.outcome is Outcome.UNKNOWN or (self.check is not None and self.stray_attempt)
+
+    @property
     def is_being_checked(self) -> bool:
         """True if the undo that is under way is a check."""
         return self.check is not None and self.compensation is Compensation.PENDING

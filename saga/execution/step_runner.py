@@ -136,8 +136,7 @@ class StepRunner:
             return False
 
         try:
-            # The undo of a tool that ``reads_first`` writes the old value back, so that value is read now. But with a
-            # stray attempt, a run before a reset has made this call, and the read could get the call's own value.
+            # With a stray attempt, a run before a reset has made this call, and the read could get its own value.
             if step.tool.reads_first and not step.stray_attempt:
                 await _take_snapshot(step, self._ledger.options.recovery_time)
             await self._in_flight.acquire(step)

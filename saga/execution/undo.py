@@ -69,6 +69,7 @@ async def undo_step(
     # If another step has found its calling process gone, this undo need not wait for that process again.
     step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
     overwrite = step.conflict.fingerprint if overwrites and step.conflict else None
+    is_reported = in_background or actor != "executor"
     # What an earlier attempt has found no longer counts.
     step.evidence = "returned"
     step.conflict = None
@@ -78,7 +79,9 @@ async def undo_step(
         # A caller is not kept waiting for another saga's lock. That wait is left to the attempts in the background.
         await _lock_again(ledger, step, within=heal_for if in_background else timedelta())
         await _find_result(step)
-        undone = await call_undo(step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite)
+        undone = await call_undo(
+            step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite, is_reported=is_reported
+        )
     except ToolBusy as busy:
         _record_busy(step, busy, in_background=in_background, may_retry=bool(heal_for))
     except ActivityError as error:
@@ -379,10 +382,10 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
     # Only a tool with ``read=`` has an object, and so a snapshot. A check repeats an undo that has had its turn.
     if step.snapshot is None or step.check is not None:
         return None
-    # Only an update reads its object first. A creation has no lock that names its object, so any update may concern it.
-    is_creation = not step.tool.reads_first
+    # A creation may have no lock that names its object, so any update may concern it.
+    is_creation = not step.tool.is_restorable
     for other in steps:
-        is_later_update = other.no > step.no and other.tool.reads_first
+        is_later_update = other.no > step.no and other.tool.is_restorable
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
         may_share_object = is_creation or shares_a_lock
         has_checks_left = other.awaits_check or other.is_being_checked

@@ -29,7 +29,7 @@ class Tracking:
     """The functions by which a saga reads the object of a call. Each takes the call's context and its arguments.
 
     Attributes:
-        before: Reads the object that the call is about to update. Raises ``ToolRefused`` if no undo could restore it.
+        before: Reads the object that the call is about to change. Raises ``ToolRefused`` if no undo could restore it.
         after: Also takes the call's result. It returns None if it can't see the call's effect.
         write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
     """
@@ -58,7 +58,8 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         probe: Asks whether the call landed; read-only.
         preview: Looks at what the undo of a committed call would find, and changes nothing.
         tracking: Set if the tool declares ``read=``.
-        reads_first: Whether the saga records the object's value before the call, from which the undo restores it.
+        reads_first: Whether the saga records the object's value before the call.
+        is_restorable: Whether the undo writes that value back.
         probes_by_arguments: Whether the probe gets no key, and so would also find the effect of an equal, earlier call.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
@@ -85,6 +86,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     preview: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Outlook]] | None = field(default=None, repr=False)
     tracking: Tracking | None = field(default=None, repr=False)
     reads_first: bool = False
+    is_restorable: bool = False
     probes_by_arguments: bool = field(default=False, repr=False)
     undoes_by_key: bool = False
     undoes_by_reference: bool = False

@@ -101,12 +101,14 @@ class Snapshot(Frozen):
         after: Its fields after the call; None if it was gone. For an update, both then have only those that differ.
         has_after: False until the call has answered, and its object has been read again.
         version: The object's version before the call, until then.
+        showed_no_change: The call has answered, but the read after it lacked the change that was to be expected.
     """
 
     before: JsonObject | None = None
     after: JsonObject | None = None
     has_after: bool = False
     version: JsonValue = Field(default=None, exclude_if=lambda version: version is None)
+    showed_no_change: bool = Field(default=False, exclude_if=lambda showed_no_change: not showed_no_change)
 
 
 OptionalSnapshot = Annotated[Snapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
@@ -140,6 +142,8 @@ class StepContext(Frozen):
         has_equal_effect: Whether its probe found an effect even before the call; for internal use.
         traceparent: The W3C trace context of the run that made the call; empty if it is not traced.
         overwrite: In an undo, the fingerprint of the conflict that an operator has decided to overwrite.
+        may_be_redone: In an undo, whether an equal effect may be the user's own: they have learned that the call
+            failed, and may have made up for it. For internal use.
     """
 
     saga_id: str
@@ -162,6 +166,7 @@ class StepContext(Frozen):
     has_equal_effect: bool = Field(default=False, exclude_if=lambda has_equal: not has_equal)
     traceparent: str = Field(default="", exclude_if=lambda traceparent: not traceparent)
     overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
+    may_be_redone: bool = Field(default=False, exclude_if=lambda may_be_redone: not may_be_redone)
 
     @property
     def step_key(self) -> str:

@@ -159,8 +159,8 @@ class Guard:
 
             call = await self._with_price(call)
             is_shown_to_person = self.is_dry_run or self._approval_rule(call) is not None
-            # ``reads_first`` marks a ``restorable`` tool, which can read the values that its call would overwrite.
-            if call.tool.reads_first and is_shown_to_person:
+            # A ``restorable`` tool can read the values that its call would overwrite.
+            if call.tool.is_restorable and is_shown_to_person:
                 return await self._with_current_values(call)
             return call
 

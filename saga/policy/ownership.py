@@ -76,7 +76,7 @@ def named_ids(tools: Iterable[ToolSpec], args: JsonObject) -> Iterator[tuple[str
     fields = {"id"}
     for tool in tools:
         fields.update(tool.trust.argument_ids)
-        if tool.reads_first:
+        if tool.is_restorable:
             # The lock of a ``restorable`` tool names its object.
             yield from (("lock", name) for name in lock_names(tool.locks, args))
     for found in _ids_in(args, {field: field for field in fields}, in_result=False):

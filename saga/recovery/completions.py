@@ -352,7 +352,7 @@ def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> b
         return False
     if late.call.attempt < step.call.attempt:
         return True
-    if tool.reads_first:
+    if tool.is_restorable:
         # What was found is the object, and not the call's result. And a repeated update sets the same values.
         return False
     found = step.result or {}

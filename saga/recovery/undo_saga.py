@@ -199,7 +199,7 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
 
 
 class NotRevocable(CountermandError):
-    """The saga does not exist, did not commit, or has nothing to undo; nothing was done."""
+    """Nothing was done: the saga did not commit, has nothing to undo or a conflict, or needs a second person."""
 
 
 class Requested(Frozen):
@@ -209,28 +209,8 @@ class Requested(Frozen):
     report: SagaReport | None
 
 
-async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: str) -> SagaReport:
-    """Undo a committed saga and wait for the result. Revoking it again returns the same result.
-
-    Args:
-        client: Connected with ``CountermandPlugin``.
-        saga_id: The saga.
-        by: Identifies the request, to recognise a repeated one.
-        actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
-        reason: The reason, for the audit log.
-
-    Returns:
-        The report of the rollback. Its ``residuals`` list what is not known to be gone.
-
-    Raises:
-        NotRevocable: The saga did not commit, or did nothing that can be undone.
-        CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
-    """
-    return await revoke_as(client, saga_id, Revoked(by=by, actor=actor), reason)
-
-
 async def revoke_as(client: Client, saga_id: str, why: Revoked, reason: str) -> SagaReport:
-    """Like ``revoke``, but the request may also be a part of a job."""
+    """Undo a committed saga, and wait for the result. Its caller makes the checks: see ``revocation.client.revoke``."""
     await _start_revocation(client, saga_id, why, reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
     result = asyncio.create_task(handle.result())
@@ -307,7 +287,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     """The steps of a committed saga that had effects.
 
     Raises:
-        NotRevocable: As ``revoke``.
+        NotRevocable: It did not commit, or did nothing that can be undone.
     """
     if await was_held(client, saga_id):
         raise NotRevocable(f"saga {saga_id!r} was held after a restore, and not all its steps are known")

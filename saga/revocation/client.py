@@ -1,4 +1,4 @@
-"""Starts, confirms, stops and reads the job that revokes a selection of sagas."""
+"""Revokes one saga; and starts, confirms, stops and reads the job that revokes a selection of sagas."""
 
 import asyncio
 import uuid
@@ -7,19 +7,29 @@ from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowFailureError, WorkflowUpdateFailedError
+from temporalio.exceptions import TimeoutError as WorkflowTimeout
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import JOB
-from countermand.saga.model.reports import LASTING, UNFINISHED, SagaState
-from countermand.saga.model.wording import counted
+from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState
+from countermand.saga.model.wording import counted, for_developer
 from countermand.saga.recovery.sagas import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable
-from countermand.saga.revocation.job import Confirmation, JobInput, JobStatus, Phase, Previewed, RevocationJob, page_id
+from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, revocation, revoke_as
+from countermand.saga.revocation.job import (
+    Confirmation,
+    JobInput,
+    JobStatus,
+    Phase,
+    Previewed,
+    RevocationCheck,
+    RevocationJob,
+    page_id,
+)
 from countermand.saga.revocation.preview import Prospect, SagaPreview, Totals
-from countermand.saga.revocation.selection import Cursor, Selection, read_page, resolved
+from countermand.saga.revocation.selection import ChosenSaga, Cursor, Selection, chosen_saga, read_page, resolved
 
 Progress = Callable[[JobStatus], None]
 
@@ -29,6 +39,7 @@ _CLOSING_SAGAS = 20
 
 _QUERY_TIMEOUT = timedelta(seconds=5)
 _WORKER_WITHIN = timedelta(seconds=60)
+_CHECK_TIMEOUT = timedelta(seconds=15)
 _FIRST_PAUSE = 0.05
 _LONGEST_PAUSE = 1.0
 
@@ -90,6 +101,60 @@ def _describe_totals(totals: Totals, words_by_outcome: dict[str, str], *, money_
     return f"{sentence}. {money_label}: {', '.join(totals.amounts)}."
 
 
+async def revoke(
+    client: Client, saga_id: str, *, by: str, actor: str, reason: str, despite_conflicts: bool = False
+) -> SagaReport:
+    """Undo a committed saga, with the checks of a job, and wait for the result. A repeat returns the same result.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        saga_id: The saga.
+        by: Identifies the request, to recognize a repeated one.
+        actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
+        reason: The reason, for the audit log.
+        despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
+
+    Returns:
+        The report of the rollback. Its ``residuals`` list what is not known to be gone.
+
+    Raises:
+        NotRevocable: The saga did not commit, did nothing that can be undone, or has a conflict; or its policy has
+            ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
+        CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
+    """
+    # If the saga has just committed, this waits until it has written its record.
+    await describe_workflow(client, saga_id)
+    record = await read_closed(client, saga_id)
+    if record is not None and record.state in LASTING and await revocation(client, saga_id) is None:
+        if record.four_eyes:
+            advice = "its policy has four_eyes: make a preview, as with --dry-run, and let them confirm that"
+            raise NotRevocable(for_developer(f"another person has to confirm the revocation of {saga_id}", advice))
+        if not despite_conflicts:
+            await _check_for_conflicts(client, chosen_saga(client, record))
+    return await revoke_as(client, saga_id, Revoked(by=by, actor=actor), reason)
+
+
+async def _check_for_conflicts(client: Client, saga: ChosenSaga) -> None:
+    """Raise ``NotRevocable`` if somebody has changed what one of a saga's undos would overwrite or delete."""
+    try:
+        preview = await client.execute_workflow(
+            RevocationCheck.run,
+            saga,
+            id=f"{JOB}check/{uuid.uuid4().hex[:16]}",
+            task_queue=saga.task_queue,
+            execution_timeout=_CHECK_TIMEOUT,
+        )
+    except WorkflowFailureError as error:
+        if not isinstance(error.cause, WorkflowTimeout):
+            raise
+        # No worker or provider has answered. The undos wait for them, and each stops at a conflict of its own.
+        return
+    if preview.prospect is Prospect.CONFLICT:
+        steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
+        advice = "to undo the steps up to the conflict, and then decide it, pass --despite-conflicts"
+        raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
+
+
 async def start_preview(client: Client, selection: Selection, *, actor: str) -> str:
     """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
     await _await_records(client, selection)
@@ -138,7 +203,7 @@ async def preview_revoke(
 async def confirm_revoke(
     client: Client, job_id: str, *, actor: str, reason: str, progress: Progress = lambda _: None
 ) -> Revocation:
-    """Revoke the sagas that a preview has promised to undo, and wait until that job ends or is stopped.
+    """Revoke those sagas of a preview that can be undone, and wait until that job ends or is stopped.
 
     A repeated confirmation undoes nothing twice, and continues a job that was stopped.
 
@@ -251,8 +316,7 @@ async def revocation_lines(client: Client, status: JobStatus) -> AsyncGenerator[
         is_in_progress = status.confirmation is not None and number == first_unreported
         for previewed in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
             line = previewed.preview
-            may_have_changed = is_in_progress and line.prospect is Prospect.UNDO
-            yield await _with_state(client, line) if may_have_changed else line
+            yield await _with_state(client, line) if is_in_progress else line
 
 
 async def _with_state(client: Client, line: SagaPreview) -> SagaPreview:

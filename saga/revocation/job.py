@@ -5,7 +5,7 @@ process's memory grows with the selection::
 
     previewing   choose a page, let each step's tool look, judge    stores  <job>/preview/1, 2, ...
     previewed    wait for a confirmation, for a day at most
-    revoking     look at each saga again, then revoke it            stores  <job>/report/1, 2, ...
+    revoking     look at every saga again, and revoke it if it can  stores  <job>/report/1, 2, ...
 
 Each saga has its own revocation, ``UndoSaga``, which starts only once. So a job that is killed undoes nothing twice.
 
@@ -15,7 +15,7 @@ object, such as a row or a lock. ``four_eyes`` is the policy's rule that a perso
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from typing import Literal, TypeVar
@@ -23,21 +23,22 @@ from typing import Literal, TypeVar
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
-from temporalio.exceptions import TimeoutError as ActivityTimeout
+from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_calls import despite_outage, was_not_taken
 from countermand.saga.history.requests import StoredData, read_start_input
 from countermand.saga.history.runs import read_closed, read_execution
 from countermand.saga.model.accounts import may_be_same_person
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
 from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
 from countermand.saga.model.outlook import Outlook, mark
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import ResidualStatus, SagaState
 from countermand.saga.model.retries import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.wording import as_one_line, for_developer, without_detail
+from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import InJob, NotRevocable, Revoked, revoke_as
 from countermand.saga.revocation.preview import Forecast, Forecaster, Look, Prospect, SagaPreview, Totals
 from countermand.saga.revocation.selection import CHOOSE, ChosenSaga, ChosenStep, Cursor, Page, Selection
@@ -50,7 +51,11 @@ VALID_FOR = timedelta(days=1)
 _AT_ONCE = 8
 """How many sagas a job looks at, or revokes, at the same time."""
 
+_OUTAGE_TIMEOUT = timedelta(minutes=30)
+"""How long a confirmed job waits for a provider, for each page."""
+
 _WORKER_WITHIN = timedelta(seconds=15)
+_POLL_SECONDS = 2.0
 _LOOKS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 _READS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=10)
 _UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
@@ -145,7 +150,10 @@ class Previewed(Frozen):
     uses: tuple[str, ...]
 
     def must_follow(self, newer: "Previewed") -> bool:
-        """Whether this saga's undos have to wait for a newer saga's, because one changes an object of the other."""
+        """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
+        if any(step.prospect in {Prospect.CONFLICT, Prospect.GONE} for step in self.preview.steps):
+            # That may be the work of any newer saga, in a way that no mark shows.
+            return True
         changes = set(self.changes)
         if not changes.isdisjoint(newer.changes) or not changes.isdisjoint(newer.uses):
             return True
@@ -166,6 +174,7 @@ class RevocationJob:
     def __init__(self, given: JobInput) -> None:
         self._status = given.status
         self._slots = asyncio.Semaphore(_AT_ONCE)
+        self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
 
     @workflow.run
     async def run(self, given: JobInput) -> JobStatus:
@@ -199,6 +208,7 @@ class RevocationJob:
         """Begin to revoke, or continue after a stop."""
         # The first confirmation remains the one that the audit log names.
         self._set(phase=Phase.REVOKING, confirmation=self._status.confirmation or confirmation)
+        self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
 
     @confirm.validator
     def _check(self, confirmation: Confirmation) -> None:
@@ -251,7 +261,7 @@ class RevocationJob:
         self._set(previewed_pages=self._status.previewed_pages + 1)
         for each in page:
             self._set(preview=self._status.preview.plus(each.preview))
-            if each.saga.four_eyes and each.preview.prospect is Prospect.UNDO:
+            if each.saga.four_eyes:
                 self._set(four_eyes=True)
 
     # The revocations.
@@ -270,20 +280,19 @@ class RevocationJob:
         self._set(reported_pages=number)
 
     async def _finish(self, previewed: Previewed, before: Sequence[Awaitable[object]]) -> SagaPreview:
-        """Wait for the sagas ``before`` this one, revoke it if the preview has promised that, and return its line."""
-        line = previewed.preview
+        """Wait for the sagas ``before`` this one, revoke it if it can be undone then, and return its line."""
         for newer in before:
             await newer
-        if line.prospect is Prospect.UNDO:
-            line = await self._in_slot(partial(self._revoke, previewed.saga))
+        line = await self._in_slot(partial(self._revoke, previewed.saga))
         self._set(done=self._status.done.plus(line))
         return line
 
     async def _revoke(self, saga: ChosenSaga) -> SagaPreview:
-        """Revoke a saga, unless something has changed since the preview."""
+        """Look at a saga again, whatever its preview has said, and revoke it if it can be undone."""
         await self._wait_while_stopped()
-        # The newer sagas have been dealt with, so this look needs no forecast of their undos.
-        line = Forecaster().judge(saga, await _look_at(saga))
+        line = await _judge_now(saga, retry_until=self._outage_deadline)
+        # An outage may have lasted until after a stop.
+        await self._wait_while_stopped()
         status = self._status
         # Only a confirmed job gets here. The second test is for the type checker.
         if line.prospect is not Prospect.UNDO or status.confirmation is None:
@@ -341,11 +350,26 @@ def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) ->
     return Previewed(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
-async def _look_at(saga: ChosenSaga) -> list[Look]:
-    return [await _look_at_step(saga, step) for step in saga.steps]
+@workflow.defn(name="RevocationCheck")
+class RevocationCheck:
+    """The check that a job makes before each revocation, for a saga that is revoked without a job."""
+
+    @workflow.run
+    async def run(self, saga: ChosenSaga) -> SagaPreview:
+        """Say what the saga's undos would do now."""
+        return await _judge_now(saga)
 
 
-async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
+async def _judge_now(saga: ChosenSaga, *, retry_until: datetime | None = None) -> SagaPreview:
+    """Say what a saga's undos would do if they were the next to run."""
+    return Forecaster().judge(saga, await _look_at(saga, retry_until))
+
+
+async def _look_at(saga: ChosenSaga, retry_until: datetime | None = None) -> list[Look]:
+    return [await _look_at_step(saga, step, retry_until) for step in saga.steps]
+
+
+async def _look_at_step(saga: ChosenSaga, step: ChosenStep, retry_until: datetime | None) -> Look:
     """Ask a step's tool what its undo would find now. Return the reason as a text if the tool can't be asked."""
     if step.undo is None:
         # The step is irreversible, so there is nothing to look at.
@@ -363,8 +387,17 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
         start_to_close_timeout=CALL_TIMEOUT + MAX_RATE_WAIT,
         retry_policy=_LOOKS,
     )
+
+    async def look_if_served() -> Look:
+        try:
+            return await despite_late_heartbeats(look)
+        except ActivityError as error:
+            if not was_not_taken(error):
+                raise
+            return "no worker of its application is running"
+
     try:
-        return await despite_late_heartbeats(look)
+        return await despite_outage(look_if_served, retry_until - workflow.now() if retry_until else timedelta())
     except ActivityError as error:
         return _failure_of(error)
 
@@ -372,8 +405,6 @@ async def _look_at_step(saga: ChosenSaga, step: ChosenStep) -> Look:
 def _failure_of(error: ActivityError) -> str:
     """Say why a look or a revocation has failed, as the note of a step."""
     cause = error.cause
-    if isinstance(cause, ActivityTimeout) and cause.type is TimeoutType.SCHEDULE_TO_START:
-        return "no worker of its application is running"
     if isinstance(cause, ApplicationError) and cause.type in {REFUSED, NotRevocable.__name__}:
         return for_developer("it was refused", as_one_line(without_detail(cause.message)))
     return for_developer("its tool is gone, or has failed", as_one_line(str(cause)))
@@ -398,9 +429,18 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
     async with heartbeats():
         try:
             await _check_not_reused(saga_id, execution)
-            return (await revoke_as(activity.client(), saga_id, why, reason)).state
+            report = await revoke_as(activity.client(), saga_id, why, reason)
         except NotRevocable as error:
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
+
+        # While an undo is being retried, an older saga would take its effect for a conflict.
+        state, residuals = report.state, report.residuals
+        deadline = datetime.now(UTC) + _OUTAGE_TIMEOUT
+        while any(each.status is ResidualStatus.RETRYING for each in residuals) and datetime.now(UTC) < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+            saga = await read_saga(activity.client(), saga_id)
+            state, residuals = saga.state, saga.residuals
+        return state
 
 
 async def _check_not_reused(saga_id: str, execution: str) -> None:

@@ -4,20 +4,22 @@ An undo finds what the undos before it have left. Say two chosen sagas have set 
 "c". The older one now sees "c", which looks like a conflict. But the newer one is undone first, and leaves "b". So
 sagas are judged in the order of their undos, and a ``Forecast`` keeps what the undos so far will have done.
 
+A forecast is no evidence. The job looks at every saga again, once the newer ones are undone.
+
 A *look* is what a step's tool sees now (``Outlook``). It has a *cell* for each field that the call has changed, with
 three digests: the value before the call (``old``), after it (``ours``), and now (``current``). An *obstacle* is any
 other reason why the undo would stop. A *mark* is a digest that identifies an object.
 """
 
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections import ChainMap, Counter
+from collections.abc import MutableMapping, Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 
 from pydantic import Field
 
 from countermand.saga.model.conflicts import Difference
-from countermand.saga.model.outlook import Outlook, value_mark
+from countermand.saga.model.outlook import Cell, Outlook, value_mark
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Frozen, Text
@@ -200,8 +202,8 @@ Look = Outlook | str
 class _Undone:
     """What some undos will have done: a ``Forecast`` in a form that can grow. ``touched`` is an ordered set."""
 
-    values: dict[str, str] = field(default_factory=dict[str, str])
-    touched: dict[str, None] = field(default_factory=dict[str, None])
+    values: MutableMapping[str, str]
+    touched: MutableMapping[str, None]
 
     def add_step(self, step: ChosenStep, look: Outlook) -> None:
         for cell in look.cells:
@@ -209,9 +211,14 @@ class _Undone:
         for mark in (*step.changes, *step.uses, *look.changes, *look.uses):
             self.touched[mark] = None
 
-    def add_all(self, other: "_Undone") -> None:
-        self.values.update(other.values)
-        self.touched.update(other.touched)
+    def value_of(self, cell: Cell) -> str:
+        """The value that an undo will find in a cell: what these undos leave there, or else today's."""
+        # A cell that still has its call's value needs no forecast, which may be that of another object with this id.
+        return cell.current if cell.current == cell.ours else self.values.get(cell.id, cell.current)
+
+    def may_have_set(self, cell: Cell) -> bool:
+        """Whether a cell's value may be the work of one of these steps, whose tool does not show it as that cell."""
+        return cell.id not in self.values and value_mark(cell.shown.current) in self.touched
 
 
 class Forecaster:
@@ -219,51 +226,51 @@ class Forecaster:
 
     def __init__(self, earlier: Forecast | None = None) -> None:
         earlier = earlier or Forecast()
-        self._newer_sagas = _Undone(dict(earlier.values), dict.fromkeys(earlier.touched))
+        self._values = dict(earlier.values)
+        self._touched = dict.fromkeys(earlier.touched)
 
     @property
     def forecast(self) -> Forecast:
         """What the sagas so far will have undone, for the next page. If that is too much, only its end is kept."""
-        values = list(self._newer_sagas.values.items())[-_REMEMBERED:]
-        touched = tuple(self._newer_sagas.touched)[-_REMEMBERED:]
+        values = list(self._values.items())[-_REMEMBERED:]
+        touched = tuple(self._touched)[-_REMEMBERED:]
         return Forecast(values=dict(values), touched=touched)
 
     def judge(self, saga: ChosenSaga, looks: Sequence[Look]) -> SagaPreview:
         """Preview a saga, given a look at each of its steps. If it will be undone, later judgements assume that."""
         # This saga's undos are kept apart at first, because a conflict at any step means that none of them runs.
-        later_steps = _Undone()
+        own_values: dict[str, str] = {}
+        own_touched: dict[str, None] = {}
+        undone = _Undone(ChainMap(own_values, self._values), ChainMap(own_touched, self._touched))
         steps: list[StepPreview] = []
         for step, look in zip(saga.steps, looks, strict=True):
-            judged = self._judge_step(step, look, later_steps)
+            judged = self._judge_step(step, look, undone)
             steps.append(judged)
             if isinstance(look, Outlook) and judged.prospect in {Prospect.UNDO, Prospect.UNCHECKED}:
-                later_steps.add_step(step, look)
+                undone.add_step(step, look)
 
         preview = SagaPreview(id=saga.id, user=saga.user, summary=saga.summary, money=saga.money, steps=tuple(steps))
         if preview.prospect is Prospect.UNDO:
-            self._newer_sagas.add_all(later_steps)
+            self._values.update(own_values)
+            self._touched.update(own_touched)
         return preview
 
-    def _judge_step(self, step: ChosenStep, look: Look, later_steps: _Undone) -> StepPreview:
-        """Predict a step's undo, which runs after those of newer sagas and of its own saga's ``later_steps``."""
+    def _judge_step(self, step: ChosenStep, look: Look, undone: _Undone) -> StepPreview:
+        """Predict a step's undo, which runs after those of newer sagas and of its own saga's later steps."""
         if step.undo is None:
             return _preview(step, Prospect.IRREVERSIBLE)
         if isinstance(look, str):
             return _preview(step, Prospect.UNAVAILABLE, note=look)
 
-        # The value that the undo will find in each cell: what the undos before it leave there, or else today's.
-        found = {
-            cell.id: later_steps.values.get(cell.id) or self._newer_sagas.values.get(cell.id) or cell.current
-            for cell in look.cells
-        }
+        found = {cell.id: undone.value_of(cell) for cell in look.cells}
         to_restore = [cell for cell in look.cells if found[cell.id] != cell.old]
-        changed_by_others = [cell.shown for cell in to_restore if found[cell.id] != cell.ours]
-        if changed_by_others:
-            return _preview(step, Prospect.CONFLICT, values=changed_by_others)
+        follows_another = _is_work_of_later_steps(look, {mark for mark in look.changes if mark in undone.touched})
 
+        if changed := [cell for cell in to_restore if found[cell.id] != cell.ours]:
+            if follows_another and all(undone.may_have_set(cell) for cell in changed):
+                return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS)
+            return _preview(step, Prospect.CONFLICT, values=[cell.shown for cell in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
-        touched = {mark for mark in look.changes if mark in later_steps.touched or mark in self._newer_sagas.touched}
-        follows_another = _is_work_of_later_steps(look, touched)
         if look.obstacle and not follows_another:
             return _preview(step, Prospect.CONFLICT, note=look.obstacle, values=look.differences)
         return _judge_without_conflict(step, look, [cell.shown for cell in to_restore], follows_another=follows_another)
@@ -294,22 +301,17 @@ def _judge_without_conflict(
     """
     if not look.has_looked:
         return _preview(step, Prospect.UNCHECKED, note=_CANNOT_LOOK, values=to_restore)
-    # The tool's probe no longer finds the effect, as after an undo by hand.
-    if look.is_gone:
-        return _preview(step, Prospect.GONE)
-
-    # The forecast knows what other undos leave in cells. It can't predict anything else that a tool looks at.
-    is_predictable = bool(look.cells) and not look.obstacle
+    # Its probe no longer finds the effect, as after an undo by hand, or each cell has its old value already.
+    is_gone = look.is_gone or (bool(look.cells) and not to_restore)
+    # The forecast knows what other undos leave in cells. It can't predict anything else that a tool looks at, nor an
+    # effect that they bring back: the undo of a deletion creates the object that an older call has created.
+    is_predictable = bool(look.cells) and not look.obstacle and not is_gone
     if follows_another and not is_predictable:
         return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS, values=to_restore)
-
-    if not look.cells:
-        # There are no values to show, so the note says what the undo does.
-        return _preview(step, Prospect.UNDO, note=step.undo or "")
-    # Each cell has its old value already.
-    if not to_restore:
+    if is_gone:
         return _preview(step, Prospect.GONE)
-    return _preview(step, Prospect.UNDO, values=to_restore)
+    # Without values to show, the note says what the undo does.
+    return _preview(step, Prospect.UNDO, note="" if look.cells else step.undo or "", values=to_restore)
 
 
 def _preview(step: ChosenStep, prospect: Prospect, *, note: str = "", values: Sequence[Difference] = ()) -> StepPreview:

@@ -11,6 +11,7 @@ from pydantic import AwareDatetime, Field, JsonValue, SerializerFunctionWrapHand
 from temporalio import activity
 from temporalio.client import Client
 
+from countermand.saga.history.requests import owner_in
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.conflicts import in_words, shown_fields
@@ -20,7 +21,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal, Text
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import Filters, contents_of, ids_in, net_amounts
-from countermand.saga.records.store import EndedSaga, records_of
+from countermand.saga.records.store import records_of
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -133,10 +134,10 @@ class Page(Frozen):
 
 
 async def resolved(client: Client, selection: Selection) -> Selection:
-    """Turn ``after`` into a time. Raises ``NotRevocable`` if there is no such saga."""
+    """Turn ``after`` into a time. Raises ``NotRevocable`` if its tenant, or its user, has no such saga."""
     if selection.after is None:
         return selection
-    began = await _start_time(client, selection.after)
+    began = await _start_time(client, selection.after, selection)
     if began is None:
         raise NotRevocable(f"saga {selection.after!r} does not exist, so nothing comes after it")
 
@@ -147,12 +148,17 @@ async def resolved(client: Client, selection: Selection) -> Selection:
     return selection.model_copy(update={"since": since})
 
 
-async def _start_time(client: Client, saga_id: str) -> datetime | None:
-    """When a saga began: by Temporal, or by its record once Temporal no longer has it. None if neither does."""
+async def _start_time(client: Client, saga_id: str, selection: Selection) -> datetime | None:
+    """When a saga began: by Temporal, or else by its record. None if neither has it, or it is somebody else's."""
     run = await describe_workflow(client, saga_id)
+    record = await read_closed(client, saga_id)
+    owner = owner_in(run.typed_search_attributes) if run else None
+    if owner is None and record is not None:
+        owner = record.principal
+    if owner is not None and (owner.tenant != selection.tenant or selection.user not in {None, owner.user}):
+        return None
     if run:
         return run.start_time
-    record = await read_closed(client, saga_id)
     return record.started if record else None
 
 
@@ -175,7 +181,7 @@ async def read_page(client: Client, selection: Selection, cursor: Cursor, *, lim
         last_read = place
         # The record may have been deleted since it was listed.
         if record := await read_closed(client, place.saga, place.execution):
-            sagas.append(_chosen(client, record, place))
+            sagas.append(chosen_saga(client, record))
             steps += len(record.steps)
         if steps >= _PAGE_STEPS:
             break
@@ -186,7 +192,7 @@ async def read_page(client: Client, selection: Selection, cursor: Cursor, *, lim
     return Page(sagas=tuple(sagas), next=next_page)
 
 
-def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
+def chosen_saga(client: Client, record: ClosedSaga) -> ChosenSaga:
     """Reduce a saga's record to what a job needs: its steps that are in effect, and how each is undone."""
     tools = tools_of(client)
     in_effect = [step for step in reversed(record.steps) if step.in_effect]
@@ -204,7 +210,7 @@ def _chosen(client: Client, record: ClosedSaga, place: EndedSaga) -> ChosenSaga:
 
     return ChosenSaga(
         id=record.id,
-        execution=place.execution,
+        execution=record.steps[0].call.execution,
         task_queue=record.task_queue,
         user=record.principal.user,
         summary=contents_of(record.id, record.state, record.steps, tools).summary,

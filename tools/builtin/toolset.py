@@ -21,7 +21,8 @@ from countermand.saga.policy.daily_limits import (
     reserve_limit,
     restart_model_use,
 )
-from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
+from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorator import irreversible, read_only
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT

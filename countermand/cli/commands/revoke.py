@@ -2,7 +2,7 @@
 
 The command has three forms:
 
-- ``revoke SAGA`` undoes that saga at once.
+- ``revoke SAGA`` undoes that saga at once, unless it has a conflict or needs a second person.
 - ``revoke --batch relabel-7``, or with other filters, starts a *job*: a workflow that previews the undos of the chosen
   sagas. The command shows the preview, and the job runs the undos once that is confirmed.
 - ``revoke --job ID`` returns to an earlier job, to confirm, continue, stop or show it.
@@ -42,7 +42,6 @@ from countermand.cli.terminal.console import (
     with_hint,
 )
 from countermand.saga.model.wording import as_one_line, counted
-from countermand.saga.recovery.undo_saga import revoke as revoke_saga
 from countermand.saga.revocation.client import (
     Progress,
     Revocation,
@@ -53,6 +52,7 @@ from countermand.saga.revocation.client import (
     start_preview,
     stop_revoke,
 )
+from countermand.saga.revocation.client import revoke as revoke_saga
 from countermand.saga.revocation.job import JobStatus, Phase
 from countermand.saga.revocation.preview import FINE, Prospect, SagaPreview
 from countermand.saga.revocation.selection import Selection
@@ -111,6 +111,9 @@ async def revoke(
     stop: Annotated[bool, Parameter(help="With --job: start no more revocations.")] = False,
     dry_run: Annotated[bool, Parameter(help="Only show the preview.")] = False,
     yes: Annotated[bool, Parameter(help="Confirm the preview without asking.")] = False,
+    despite_conflicts: Annotated[
+        bool, Parameter(help="With only an id: undo the steps up to the first conflict, to decide that afterwards.")
+    ] = False,
     csv: Annotated[Path | None, Parameter(help="Write every step of the preview or the report to this file.")] = None,
     by: By = None,
     reason: Annotated[str, Parameter(help="Why.")] = "revoked by an operator",
@@ -128,10 +131,9 @@ async def revoke(
     _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)
     needs_preview = bool(chosen or dry_run or csv)
     if saga_id and not needs_preview:
-        return await _revoke_one(saga_id, who, reason, as_json=json_output)
+        return await _revoke_one(saga_id, who, reason, despite_conflicts=despite_conflicts, as_json=json_output)
 
-    if csv is not None:
-        check_output_folder(csv, "--csv")
+    _check_options_of_job(csv, despite_conflicts=despite_conflicts)
     # ``--job`` may only show a job, so it needs no terminal. Without one, ``_is_confirmed`` then confirms nothing.
     needs_prompt = not (dry_run or yes or job)
     if needs_prompt and not sys.stdin.isatty():
@@ -169,6 +171,13 @@ def _check_form(*, chooses_sagas: bool, job: str | None, stop: bool) -> None:
     is_about_sagas = chooses_sagas and not job and not stop
     if not is_about_job and not is_about_sagas:
         raise CommandError("name a saga, choose sagas with filters such as --batch, or pass only --job", USAGE)
+
+
+def _check_options_of_job(csv: Path | None, *, despite_conflicts: bool) -> None:
+    if despite_conflicts:
+        raise CommandError("--despite-conflicts is for one saga: pass its id, and no filter or preview", USAGE)
+    if csv is not None:
+        check_output_folder(csv, "--csv")
 
 
 def _chosen_by(filters: FilterOptions, *, last: bool, after: str | None) -> dict[str, object]:
@@ -216,10 +225,12 @@ def _selection(given: dict[str, object], saga_id: str | None) -> Selection:
         raise CommandError(as_one_line(error), USAGE) from error
 
 
-async def _revoke_one(saga_id: str, who: str, reason: str, *, as_json: bool) -> int:
+async def _revoke_one(saga_id: str, who: str, reason: str, *, despite_conflicts: bool, as_json: bool) -> int:
     serve_local_undos()
     async with temporal_client() as client:
-        revoking = revoke_saga(client, saga_id, by=who, actor=f"operator:{who}", reason=reason)
+        revoking = revoke_saga(
+            client, saga_id, by=who, actor=f"operator:{who}", reason=reason, despite_conflicts=despite_conflicts
+        )
         report = await with_hint(stderr(), NEEDS_WORKER, revoking)
     if as_json:
         print_json(report.model_dump(mode="json"))

@@ -1,4 +1,4 @@
-"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer their own.
+"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer a chat's.
 
 A *job* is the workflow that makes the preview, waits for its confirmation, and then revokes the sagas.
 """
@@ -16,7 +16,8 @@ from countermand.saga.revocation.job import Confirmation, JobStatus
 from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import Selection
 from countermand.saga.revocation.table import csv_lines
-from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, NotFound, Permission
+from countermand.servers.web import sessions
 from countermand.servers.web.actions import Reason, check_may_revoke
 from countermand.servers.web.endpoints import Name
 from countermand.servers.web.site import Call
@@ -43,16 +44,29 @@ async def preview(call: Call, given: Selection) -> JsonValue:
     check_may_revoke(call, call.site.template.graph)
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
 
-    # Whatever the request says, the selection stays within the tenant, and a customer's within their own sagas.
+    # Whatever the request says, the selection stays within the tenant, and a customer's within one conversation.
     if _is_operator(call):
         reach = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
         # ``check_may_revoke`` has judged only this server's graph, so the sagas of other applications are left out.
         reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
+        reach["thread"] = await _own_conversation(call, given)
     selection = given.model_copy(update={"tenant": call.user.tenant, **reach})
 
     job_id = await jobs.start_preview(call.site.client, selection, actor=_actor(call))
     return {"job": job_id.removeprefix(JOB)}
+
+
+async def _own_conversation(call: Call, given: Selection) -> str:
+    """The conversation that a customer's selection names.
+
+    Other sagas may act for the customer too, such as a job that charges late fees. Only an operator revokes those.
+    """
+    # The id of a turn's saga begins with that of its conversation.
+    name = given.thread or (given.id or given.after or "").partition("/")[0]
+    if not name:
+        raise Denied("name a conversation, or one of its orders: only an operator can undo other orders")
+    return await sessions.find(call, name, Permission.CHAT)
 
 
 async def read(call: Call, given: OfJob) -> JsonValue:

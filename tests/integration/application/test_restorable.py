@@ -99,11 +99,9 @@ def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas:
     assert (report.state, issue) == ("compensated", {"owner": "nobody"})
 
 
-@pytest.mark.parametrize(
-    ("shown", "state", "title"), [("ours", "compensated", "first"), ("theirs", "needs_attention", "theirs")]
-)
-def test_a_value_that_shows_late_is_restored_only_if_it_is_the_calls(
-    sagas: Countermand, tracker: Tracker, shown: str, state: str, title: str
+@pytest.mark.parametrize("shown", ["ours", "theirs"])
+def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
+    sagas: Countermand, tracker: Tracker, shown: str
 ) -> None:
     reads = count(1)
 
@@ -125,7 +123,8 @@ def test_a_value_that_shows_late_is_restored_only_if_it_is_the_calls(
 
     report = rolled_back(sagas, lambda: retitle("ours"))
 
-    assert (report.state, tracker.issues[1]["title"]) == (state, title)
+    assert (report.state, tracker.issues[1]["title"]) == ("needs_attention", shown)
+    assert "read must not use a cache" in report.residuals[0].message
 
 
 def test_a_change_that_shows_late_and_has_no_known_value_is_reported(sagas: Countermand) -> None:
@@ -236,7 +235,9 @@ def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
 
     report = rolled_back(sagas, lambda: retitle("early"), lambda: retitle("late"))
 
-    assert (report.state, tracker.issues[1]["title"]) == ("compensated", "first")
+    # Nothing tells a late request from a user who has made the change after reading of the rollback.
+    expected = ("needs_attention", "late") if lands else ("compensated", "first")
+    assert (report.state, tracker.issues[1]["title"]) == expected
 
 
 def test_a_call_without_an_answer_is_in_doubt_if_its_field_has_a_third_value(
@@ -254,16 +255,16 @@ def test_a_call_without_an_answer_is_in_doubt_if_its_field_has_a_third_value(
     assert ([left.status for left in report.residuals], tracker.issues[1]["title"]) == (["in_doubt"], "theirs")
 
 
-@pytest.mark.parametrize(("field", "declares"), [("title", True), ("body", True), ("body", False)])
-def test_a_change_between_the_call_and_its_second_read_is_not_taken_for_the_calls(
-    sagas: Countermand, tracker: Tracker, field: str, *, declares: bool
+@pytest.mark.parametrize("declares", [True, False])
+def test_a_change_of_another_field_before_the_second_read_is_not_taken_for_the_calls(
+    sagas: Countermand, tracker: Tracker, *, declares: bool
 ) -> None:
     edit = tracker.editing(sets=(lambda title: {"title": title}) if declares else None)
-    tracker.after_edit = lambda: tracker.update(1, {field: "theirs"})
+    tracker.after_edit = lambda: tracker.update(1, {"body": "theirs"})
 
     rolled_back(sagas, lambda: edit(1, title="ours"))
 
-    assert tracker.issues[1][field] == "theirs"
+    assert tracker.issues[1]["body"] == "theirs"
 
 
 def test_with_versions_an_undo_loses_no_change_that_comes_while_it_runs(sagas: Countermand, tracker: Tracker) -> None:

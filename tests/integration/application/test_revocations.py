@@ -20,7 +20,7 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
-from countermand import Countermand, Policy, Principal, Selection, irreversible, restorable
+from countermand import Countermand, Execution, Policy, Principal, Selection, irreversible, restorable
 from countermand.operations import NotRevocable
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.log import LOG_FILE
@@ -120,6 +120,65 @@ def test_only_the_previewed_sagas_are_revoked_and_each_is_checked_again(team: Te
 
     assert outcomes(team.confirm(preview)) == {edited: "conflict"}
     assert (team.titles, team.sagas.report(edited).state) == (["theirs", "since the preview"], "committed")
+
+
+def test_a_saga_is_revoked_if_its_conflict_is_gone_by_then(team: Team) -> None:
+    in_conflict = team.retitle(1, "bad")
+    other = team.retitle(2, "bad")
+    team.tracker.update(1, {"title": "theirs"})
+    preview = team.preview()
+    team.tracker.update(1, {"title": "bad"})
+
+    assert outcomes(team.confirm(preview)) == {other: "compensated", in_conflict: "compensated"}
+    assert team.titles == ["first", "second"]
+
+
+@pytest.mark.parametrize("failing", ["read", "write"])
+def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
+    outage: list[str] = []
+
+    def may_fail(operation: str) -> None:
+        if operation in outage:
+            outage.pop()
+            raise ConnectionResetError
+
+    def read(number: int) -> Issue | None:
+        may_fail("read")
+        return team.tracker.get(number)
+
+    def write(number: int, value: Issue) -> None:
+        may_fail("write")
+        team.tracker.update(number, value)
+
+    team = Team(own, read=read, write=write, execution=Execution(undo_attempts=1))
+    team.retitle(1, "bad")
+    team.retitle(1, "worse")
+    preview = team.preview()
+    # A preview gives up after four reads.
+    outage += [failing] * (5 if failing == "read" else 1)
+
+    assert team.confirm(preview).done.sagas == {"compensated": 2}
+    assert team.titles == ["first", "second"]
+
+
+def test_a_saga_that_is_named_by_its_id_is_checked_for_conflicts_too(team: Team) -> None:
+    saga = team.commit(lambda: team.edit(1, title="bad"), lambda: team.desk.book("seat"))
+    team.tracker.update(1, {"title": "theirs"})
+
+    with pytest.raises(NotRevocable, match="conflicts with a later change") as refused:
+        team.sagas.revoke(saga, by="ada", reason="a bad prompt")
+    assert ("theirs" not in str(refused.value), team.desk.booked) == (True, ["seat"])
+
+    report = team.sagas.revoke(saga, by="ada", reason="a bad prompt", despite_conflicts=True)
+    assert (report.state, team.titles[0], team.desk.booked) == ("needs_attention", "theirs", [])
+
+
+def test_a_selection_cannot_begin_after_somebody_elses_saga(team: Team) -> None:
+    saga = team.retitle(1, "bad")
+
+    for selection in (Selection(tenant="other", after=saga), Selection(user="mallory", after=saga)):
+        with pytest.raises(NotRevocable, match="does not exist"):
+            team.sagas.preview_revoke(selection, by="mallory")
 
 
 def test_a_saga_that_was_not_chosen_is_a_conflict(team: Team) -> None:
@@ -331,6 +390,8 @@ def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team)
     saga = team.commit(lambda: team.edit(1, title="bad"), policy=Policy(four_eyes=True))
     preview = team.preview()
 
+    with pytest.raises(NotRevocable, match="another person"):
+        team.sagas.revoke(saga, by="grace", reason="alone", despite_conflicts=True)
     with pytest.raises(NotRevocable, match="another person"):
         team.confirm(preview)
     with pytest.raises(NotRevocable, match="another person"):

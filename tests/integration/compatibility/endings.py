@@ -12,7 +12,8 @@ from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.undo_saga import UndoSaga, revoke
+from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.revocation.client import revoke
 from countermand.testing import servers
 from countermand.testing.servers import until
 from order_desk.client import providers_at

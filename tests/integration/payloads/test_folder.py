@@ -19,7 +19,7 @@ from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from tests.support.histories.files import export_histories
 from tests.support.keys import is_of_saga, parsed

@@ -21,7 +21,7 @@ from countermand import (
 from countermand.saga import CauseKind, PlannedSaga
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from tests.support.sagas.env import DemoEnv, Steps
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE

@@ -18,7 +18,8 @@ from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable
+from countermand.saga.revocation.client import revoke
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest

@@ -20,7 +20,7 @@ from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, parsed
 from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga

@@ -27,7 +27,7 @@ from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconcilia
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import final_states
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log

@@ -8,7 +8,7 @@ from countermand.saga import CauseKind, PlannedSaga, SagaOptions
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.audit.audited_sagas import in_the_log

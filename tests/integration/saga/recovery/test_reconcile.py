@@ -12,7 +12,8 @@ from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile,
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
-from countermand.saga.recovery.undo_saga import UndoSaga, revoke
+from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.revocation.client import revoke
 from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect

@@ -17,7 +17,7 @@ from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
-from countermand.saga.recovery.undo_saga import revoke
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest

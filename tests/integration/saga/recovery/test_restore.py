@@ -23,7 +23,8 @@ from countermand.saga.recovery.reconcile import FindingKind, reconcile, repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
 from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaInput, revoke, start_undo
+from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaInput, start_undo
+from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest

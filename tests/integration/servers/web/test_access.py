@@ -114,6 +114,21 @@ async def test_only_its_customer_and_operators_reach_a_revocation(served: Served
             assert admitted == OWNER | OPERATORS, address
 
 
+async def test_a_customer_cannot_revoke_what_was_done_for_them_outside_their_conversations(served: Served) -> None:
+    tenant = f"acme-{uuid.uuid4().hex[:8]}"
+    async with (
+        with_policy(served, Policy(), access_for(tenant)) as own,
+        httpx2.AsyncClient(base_url=own.url, timeout=120) as http,
+    ):
+        shop = Shop(own, http, tenant)
+        plan = Plan(steps=ORDER_PLAN[:2], principal=Principal(tenant=tenant, user="ada"))
+        saga = (await execute_plan(own.client, plan, task_queue=own.site.template.task_queue)).id
+
+        for selection in ({"id": saga}, {"tool": ORDER_PLAN[0].tool}, {"last": True}):
+            assert not (await shop.post("/api/revocations", selection, "customer-own")).is_success
+            assert (await shop.post("/api/revocations", selection, "operator-other")).is_success
+
+
 async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> None:
     async def check(topic: str, text: str, expected: frozenset[str]) -> None:
         checked.add(topic.partition(":")[0])

@@ -9,7 +9,8 @@ from countermand import CountermandError, Plan, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import NotRevocable, revocation, revoke
+from countermand.saga.recovery.undo_saga import NotRevocable, revocation
+from countermand.saga.revocation.client import revoke
 from countermand.testing import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
