@@ -108,8 +108,9 @@ $(KUBERNETES): | .venv/.created
 	"$(or $(CONDA),$(error this needs micromamba, mamba or conda))" create --quiet --yes --prefix "$@" \
 		--override-channels --channel conda-forge kubernetes-server kubernetes-client etcd
 
-test-kubernetes: $(DEV) $(KUBERNETES) ## apply deploy/kubernetes to a real API server from conda-forge
-	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python -m pytest -v --timeout 300 tests/kubernetes/api_server.py
+test-kubernetes: $(DEV) $(KUBERNETES) ## on a real API server from conda-forge: apply deploy/kubernetes, and revoke sagas
+	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python -m pytest -v --timeout 300 tests/kubernetes/api_server.py \
+		tests/kubernetes/revocations.py
 
 test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \

@@ -335,7 +335,7 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
 async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:
     have_committed, attempts = threading.Event(), list[StepContext]()
 
-    @compensable(undo=lambda: None, probe=lambda: "a", execution=Execution(timeout=timedelta(seconds=0.3)))
+    @compensable(undo=lambda: None, probe=lambda _call_key: "a", execution=Execution(timeout=timedelta(seconds=0.3)))
     def rent_server(what: str, call: StepContext) -> str:
         """Rent a server."""
         attempts.append(call)

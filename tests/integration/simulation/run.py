@@ -21,7 +21,7 @@ from countermand import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import Compensation, ResidualStatus, SagaState
+from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.faults import TRANSIENT, Faults
@@ -61,6 +61,11 @@ def left_to_a_person(report: SagaReport) -> list[str]:
     undecided = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
     failed = {step.no for step in report.steps if step.compensation is Compensation.FAILED}
     return [left.tool for left in report.residuals if left.status in undecided or left.step_no in failed]
+
+
+def _is_unproven(residual: Residual) -> bool:
+    """Whether an update is left because only its value says that it is the call's: it has landed or shown late."""
+    return "since the rollback" in residual.message or "did not show after the call" in residual.message
 
 
 def simulate(seed: int) -> SagaReport:
@@ -119,7 +124,8 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
         assert not remaining, f"verified, but still in effect: {remaining}"
         judge.check(script)
         assert judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
-        for tool in map(TOOLS.named, left_to_a_person(judge.report)):
+        unproven = {left.tool for left in judge.report.residuals if _is_unproven(left)}
+        for tool in map(TOOLS.named, set(left_to_a_person(judge.report)) - unproven):
             decidable = tool.undo and (tool.probe or tool.guarantees.idempotent) and tool.name != REFUSES_UNDOS
             assert not decidable, f"{tool.name} needs a person, although its provider is back"
         if judge.report.state is SagaState.COMMITTED:
