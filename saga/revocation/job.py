@@ -151,8 +151,8 @@ class Previewed(Frozen):
 
     def must_follow(self, newer: "Previewed") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
-        if any(step.prospect in {Prospect.CONFLICT, Prospect.GONE} for step in self.preview.steps):
-            # That may be the work of any newer saga, in a way that no mark shows.
+        if any(step.may_depend_on_others for step in self.preview.steps):
+            # Any newer saga may be the cause, in a way that no mark shows.
             return True
         changes = set(self.changes)
         if not changes.isdisjoint(newer.changes) or not changes.isdisjoint(newer.uses):

@@ -88,6 +88,11 @@ class StepPreview(Frozen):
     note: Text = ""
     values: tuple[Difference, ...] = ()
 
+    @property
+    def may_depend_on_others(self) -> bool:
+        """Whether the undos of newer sagas may change its prospect."""
+        return self.prospect in {Prospect.CONFLICT, Prospect.GONE} or self.note == _AFTER_OTHERS
+
     def __str__(self) -> str:
         note = f" ({self.note})" if self.note else ""
         return f"{self.call} {_IN_WORDS[self.prospect]}{note}"
@@ -208,6 +213,7 @@ class _Undone:
     def add_step(self, step: ChosenStep, look: Outlook) -> None:
         for cell in look.cells:
             self.values[cell.id] = cell.old
+            self.touched[cell.ours] = None
         for mark in (*step.changes, *step.uses, *look.changes, *look.uses):
             self.touched[mark] = None
 
@@ -217,8 +223,10 @@ class _Undone:
         return cell.current if cell.current == cell.ours else self.values.get(cell.id, cell.current)
 
     def may_have_set(self, cell: Cell) -> bool:
-        """Whether a cell's value may be the work of one of these steps, whose tool does not show it as that cell."""
-        return cell.id not in self.values and value_mark(cell.shown.current) in self.touched
+        """Whether the value that an undo will find may be that of one of these steps, as of a bulk update."""
+        if cell.id in self.values:
+            return self.values[cell.id] in self.touched
+        return value_mark(cell.shown.current) in self.touched
 
 
 class Forecaster:
@@ -267,7 +275,7 @@ class Forecaster:
         follows_another = _is_work_of_later_steps(look, {mark for mark in look.changes if mark in undone.touched})
 
         if changed := [cell for cell in to_restore if found[cell.id] != cell.ours]:
-            if follows_another and all(undone.may_have_set(cell) for cell in changed):
+            if all(undone.may_have_set(cell) for cell in changed):
                 return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS)
             return _preview(step, Prospect.CONFLICT, values=[cell.shown for cell in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
