@@ -55,6 +55,8 @@ from countermand.tools.objects import (
 from countermand.tools.paths import FieldChange, as_merge_patch, changes_between, restored_fields
 from countermand.tools.results import Results
 
+_NULL_OR_ABSENT = "write must clear a field for None; if null and absent mean the same, let read drop null fields"
+
 
 def with_restore(tool: ToolSpec, access: Access, results: Results) -> ToolSpec:
     """Give a tool the undo and the probe of ``restorable``. Raises ``ToolDeclarationError``."""
@@ -302,7 +304,9 @@ class _Restorer:
         # ``change.deletes`` is what the saga has seen, and ``access.deletes`` is what the tool declares.
         can_create_again = change.deletes and self._access.deletes
         is_deleted = current is None and bool(change.old) and not can_create_again
-        cells = tuple(Cell.of(identity, each.compared_with(current)) for each in fields)
+        # An order and a ticket may have the same id. If their values differ now, they are certainly two objects.
+        differences = [each.compared_with(current) for each in fields]
+        cells = tuple(Cell.of([identity, each.current], each) for each in differences)
         return Outlook(
             cells=cells,
             obstacle="its object was deleted" if is_deleted else self._why_unsafe(call, args, change, current),
@@ -469,8 +473,8 @@ class _Restorer:
         if not_shown := wrong(reading):
             conflict = Conflict.of([each.compared_with(reading.fields) for each in not_shown], can_be_overwritten=False)
             message = f"the provider has accepted the old value of {conflict.names}, but does not show it"
-            was_absent = all(each.old in (ABSENT, None) for each in not_shown)
-            advice = "let write remove a field whose value is None" if was_absent else LEAVE_OUT
+            was_empty = all(each.old in (ABSENT, None) for each in not_shown)
+            advice = _NULL_OR_ABSENT if was_empty else LEAVE_OUT
             raise UndoConflict(for_developer(message, advice), conflict)
 
 

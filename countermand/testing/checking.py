@@ -304,7 +304,12 @@ class _Checker:
             if point.fault in faults:
                 yield await self._with_fault(step, point)
         if Fault.OTHER_CUSTOMERS in faults:
-            yield await self._with_other_customers()
+            trial = await self._with_other_customers()
+            for name, reviewer in self.reviewers.items():
+                if trial.fix == _FIXES["counter"].format(name):
+                    # ``sets=`` would only hide the counter.
+                    reviewer.needs_sets = False
+            yield trial
         # No undo removes the person's change, so it would still be at the providers in any later run.
         if Fault.EDITED_MEANWHILE in faults and self.edit is not None:
             yield await self._with_edit()

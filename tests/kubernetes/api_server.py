@@ -1,7 +1,5 @@
 """``make test-kubernetes``: a real API server accepts the manifests. It has no nodes, so no pod runs."""
 
-
-
 from tests.kubernetes.cluster import Cluster
 
 

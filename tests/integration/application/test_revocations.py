@@ -173,6 +173,22 @@ def test_a_saga_that_is_named_by_its_id_is_checked_for_conflicts_too(team: Team)
     assert (report.state, team.titles[0], team.desk.booked) == ("needs_attention", "theirs", [])
 
 
+def test_objects_of_two_kinds_with_one_id_are_not_confused(team: Team) -> None:
+    notes = Tracker()
+    edit_note = restorable(read=notes.get, write=notes.update, fields=["title"])
+
+    @edit_note
+    def retitle_note(number: int, title: str) -> None:
+        notes.update(number, {"title": title})
+
+    team.sagas.add(retitle_note)
+    saga = team.commit(lambda: team.edit(1, title="bad"), lambda: retitle_note(1, "bad"))
+    assert [step.prospect for step in team.preview().sagas[0].steps] == [Prospect.UNDO, Prospect.UNDO]
+
+    team.tracker.update(1, {"title": "theirs"})
+    assert outcomes(team.preview()) == {saga: "conflict"}
+
+
 def test_a_selection_cannot_begin_after_somebody_elses_saga(team: Team) -> None:
     saga = team.retitle(1, "bad")
 

@@ -7,6 +7,7 @@ Values can't tell a change from a later, equal one. So an object never gets a va
 Different objects do get equal values, which tempts a preview to confuse them.
 """
 
+import asyncio
 import uuid
 from collections import Counter
 from collections.abc import Collection
@@ -20,8 +21,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from countermand import Countermand, Principal, SagaState, Selection
-from countermand.operations import NotRevocable
-from countermand.saga.model.reports import Compensation
+from countermand.operations import Choice, Decision, NotRevocable, decide
+from countermand.saga.model.reports import Compensation, ResidualStatus
 from countermand.saga.revocation.preview import Prospect, SagaPreview
 from tests.integration.revocation.stores import NAMES, SIZE_FIELDS, Fields, MemoryStore, ObjectKey, Store, Tools
 
@@ -93,7 +94,6 @@ class RevocationMachine(RuleBasedStateMachine):
         self._log: list[LoggedWrite] = []
         self._values = Counter[ObjectKey]()
         self._committed: dict[str, Principal] = {}
-        self._needs_attention = False
         figures["histories"] += 1
 
     @initialize(calls=st.lists(_CALLS, min_size=1, max_size=3))
@@ -105,7 +105,6 @@ class RevocationMachine(RuleBasedStateMachine):
                 self._write_by_hand(self._resizing(key, "create"))
         self.commit(0, "ada", calls)
 
-    @precondition(lambda self: not self._needs_attention)
     @rule(
         tenant=_TENANTS,
         user=st.sampled_from(_USERS),
@@ -133,7 +132,7 @@ class RevocationMachine(RuleBasedStateMachine):
             self._write_by_hand(write)
         self._figures["edits"] += 1
 
-    @precondition(lambda self: self._committed and not self._needs_attention)
+    @precondition(lambda self: self._committed)
     @rule(
         pick=st.integers(0, 9),
         by=st.sampled_from(["id", "user", "after", "tool", "last"]),
@@ -148,7 +147,7 @@ class RevocationMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Revoke all that is left of the busier tenant."""
-        if self._committed and not self._needs_attention:
+        if self._committed:
             self._revoke(Selection(tenant=self._tenants[0], since=datetime.fromtimestamp(0, UTC)), "")
 
     def _revoke(self, selection: Selection, fault: str) -> None:
@@ -167,18 +166,29 @@ class RevocationMachine(RuleBasedStateMachine):
             self._figures[line.outcome] += 1
             assert self._committed[line.id].tenant == selection.tenant
             if line.state is not None:
+                del self._committed[line.id]
                 self._forget_undone_steps(line.id)
         for line in result.sagas:
             self._check_has_reason(line)
         # The writes of these sagas that are still in the log must not show.
         self._check_twin(without={line.id for line in result.sagas if line.is_fine})
 
+        for line in result.sagas:
+            if line.state is SagaState.NEEDS_ATTENTION:
+                asyncio.run(self._keep_conflicts(line.id))
+                self._forget_undone_steps(line.id)
+
+    async def _keep_conflicts(self, saga_id: str) -> None:
+        """Decide as an operator would, so that the saga ends and releases its locks."""
+        client = await self._sagas.client()
+        while (report := await self._sagas.areport(saga_id)).state is not SagaState.PARTLY_COMPENSATED:
+            for residual in report.residuals:
+                if residual.status is ResidualStatus.CONFLICT:
+                    await decide(client, saga_id, Decision(step_no=residual.step_no, choice=Choice.KEEP, by="operator"))
+
     def _forget_undone_steps(self, saga_id: str) -> None:
         """Drop what a revocation has undone from the log."""
         report = self._sagas.report(saga_id)
-        del self._committed[saga_id]
-        # It keeps its locks until a person has decided.
-        self._needs_attention |= report.state is not SagaState.COMPENSATED
         undone = {step.no for step in report.steps if step.compensation in {Compensation.DONE, Compensation.NOOP}}
         for write in reversed(self._log.copy()):
             later = self._log[self._log.index(write) + 1 :]
@@ -194,7 +204,10 @@ class RevocationMachine(RuleBasedStateMachine):
         own = [place for place, write in enumerate(self._log) if write.saga == line.id]
         objects = {self._log[place].key for place in own}
         later = [write for write in self._log[min(own, default=0) :] if write.saga != line.id]
-        assert line.outcome in {Prospect.CONFLICT, SagaState.NEEDS_ATTENTION}
+        if line.outcome != Prospect.CONFLICT:
+            # Only a creation's undo may meet a conflict that the job could not see: after the saga's own later steps.
+            assert line.outcome == SagaState.NEEDS_ATTENTION
+            assert any(step.call.startswith("create") for step in line.steps), f"{line.id} was not left whole"
         assert any(write.key in objects for write in later), f"{line.id} was left without a reason"
 
     def _check_twin(self, without: Collection[str]) -> None:
