@@ -55,7 +55,8 @@ _OUTAGE_TIMEOUT = timedelta(minutes=30)
 """How long a confirmed job waits for a provider, for each page."""
 
 _WORKER_WITHIN = timedelta(seconds=15)
-_POLL_SECONDS = 2.0
+_POLL_SECONDS = 1.0
+_ENDS_SOON = {ResidualStatus.RETRYING, ResidualStatus.SECOND_CHECK}
 _LOOKS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
 _READS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=10)
 _UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
@@ -433,10 +434,10 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
         except NotRevocable as error:
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
 
-        # While an undo is being retried, an older saga would take its effect for a conflict.
+        # While an undo is retried or checked again, it and those of older sagas would take each other for conflicts.
         state, residuals = report.state, report.residuals
         deadline = datetime.now(UTC) + _OUTAGE_TIMEOUT
-        while any(each.status is ResidualStatus.RETRYING for each in residuals) and datetime.now(UTC) < deadline:
+        while any(each.status in _ENDS_SOON for each in residuals) and datetime.now(UTC) < deadline:
             await asyncio.sleep(_POLL_SECONDS)
             saga = await read_saga(activity.client(), saga_id)
             state, residuals = saga.state, saga.residuals

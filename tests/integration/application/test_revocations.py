@@ -8,6 +8,7 @@ import threading
 import uuid
 from collections.abc import Callable, Generator
 from contextlib import closing
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -20,7 +21,7 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
-from countermand import Countermand, Execution, Policy, Principal, Selection, irreversible, restorable
+from countermand import Countermand, Execution, Guarantees, Policy, Principal, Selection, irreversible, restorable
 from countermand.operations import NotRevocable
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.log import LOG_FILE
@@ -158,6 +159,15 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
     outage += [failing] * (5 if failing == "read" else 1)
 
     assert team.confirm(preview).done.sagas == {"compensated": 2}
+    assert team.titles == ["first", "second"]
+
+
+def test_a_job_waits_for_the_second_check_of_a_call_that_has_changed_nothing(own: Countermand) -> None:
+    team = Team(own, guarantees=Guarantees(late_calls_within=timedelta(seconds=1)))
+    team.retitle(1, "bad")
+    team.commit(lambda: team.edit(2, title="bad"), lambda: team.edit(1))
+
+    assert team.confirm(team.preview()).done.sagas == {"compensated": 2}
     assert team.titles == ["first", "second"]
 
 

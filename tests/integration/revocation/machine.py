@@ -205,9 +205,9 @@ class RevocationMachine(RuleBasedStateMachine):
         objects = {self._log[place].key for place in own}
         later = [write for write in self._log[min(own, default=0) :] if write.saga != line.id]
         if line.outcome != Prospect.CONFLICT:
-            # Only a creation's undo may meet a conflict that the job could not see: after the saga's own later steps.
+            # The job can't always tell whether a step's object was changed by the saga's own later steps.
             assert line.outcome == SagaState.NEEDS_ATTENTION
-            assert any(step.call.startswith("create") for step in line.steps), f"{line.id} was not left whole"
+            assert any(step.prospect is Prospect.UNCHECKED for step in line.steps), "it was not left whole"
         assert any(write.key in objects for write in later), f"{line.id} was left without a reason"
 
     def _check_twin(self, without: Collection[str]) -> None:
@@ -226,7 +226,9 @@ class RevocationMachine(RuleBasedStateMachine):
         """The tool and the arguments that carry out an intent, and the writes that they make."""
         key = ObjectKey(tenant, intent.kind, intent.name)
         exists = self._store.get(key) is not None
-        if intent.action == "scale all":
+        if intent.action == "scale all" and any(
+            self._store.get(ObjectKey(tenant, "deployments", name)) for name in NAMES
+        ):
             return self._plan_bulk(tenant)
         if intent.action == "create" or not exists:
             write = self._resizing(key, "create")
