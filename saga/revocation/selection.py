@@ -21,7 +21,6 @@ from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal, Text
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import Filters, contents_of, ids_in, net_amounts
-from countermand.saga.records.store import records_of
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -170,6 +169,8 @@ async def choose_sagas(selection: Selection, cursor: Cursor) -> Page:
 
 async def read_page(client: Client, selection: Selection, cursor: Cursor, *, limit: int) -> Page:
     """Read up to ``limit`` sagas. Raises ``AuditError`` if a record was edited."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
     places = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
     if not places:
         return Page(sagas=(), next=None)

@@ -23,11 +23,11 @@ BREAKS = {
         change=Change(
             file="saga/execution/activity_calls.py",
             old="result=given.result,",
-            new='result={**(given.result or {}), "total": {"amount": 1, "currency": "usd"}},',
+            new='result={**(given.result or {}), "total": "0.01 USD"},',
         ),
         command="activity step:4:undo (capture_payment.refund_payment)",
-        field="result.total.amount",
-        message="result.total.amount is 6700 in the history, 1 in the code",
+        field="result.total",
+        message='result.total is "67.00 USD" in the history, "0.01 USD" in the code',
     ),
     "swapped compensations": Break(
         history="cancelled",

@@ -71,7 +71,7 @@ async def test_a_row_that_another_writer_changed_since_is_left(sagas: Counterman
     small_shop.write("UPDATE users SET address = '{}' WHERE user_id = 'ada_byron_1001'")
     before = await small_shop.snapshot()
 
-    report = await sagas.arevoke(moved.id, by="test", reason="sent back")
+    report = await sagas.arevoke(moved.id, by="test", reason="sent back", despite_conflicts=True)
 
     assert report.state is SagaState.NEEDS_ATTENTION
     assert "was changed since by another program" in report.residuals[0].message
@@ -81,11 +81,10 @@ async def test_a_row_that_another_writer_changed_since_is_left(sagas: Counterman
 async def test_the_residual_can_be_undone_once_the_later_change_is_undone(sagas: Countermand, small_shop: Shop) -> None:
     start = await small_shop.snapshot()
     first, second = [await run_steps(sagas, change_street_to(name)) for name in ("1 First Street", "2 Second Street")]
-    decision = {"by": "test", "reason": "sent back"}
-    left = await sagas.arevoke(first.id, **decision)
+    left = await sagas.arevoke(first.id, by="test", reason="sent back", despite_conflicts=True)
     assert (left.state, await street()) == (SagaState.NEEDS_ATTENTION, "2 Second Street")
 
-    await sagas.arevoke(second.id, **decision)
+    await sagas.arevoke(second.id, by="test", reason="sent back")
     assert await street() == "1 First Street"
     decided = await decide(await sagas.client(), first.id, Decision(step_no=1, choice=Choice.RETRY, by="test"))
 

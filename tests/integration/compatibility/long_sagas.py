@@ -157,6 +157,12 @@ async def revocation_job(sagas: Countermand, name: str) -> list[str]:
     return [name, *await _ids_of(await sagas.client(), "RevocationJob")]
 
 
+async def revocation_by_id(sagas: Countermand, name: str) -> list[str]:
+    await _run(sagas, _plan("book_item:room"), name)
+    await sagas.arevoke(name, by="golden", reason="sent back")
+    return [name, *await _ids_of(await sagas.client(), "RevocationCheck")]
+
+
 async def daily_limit(sagas: Countermand, name: str) -> list[str]:
     """The second purchase is over the tenant's limit, so the reservation of the first is released."""
     policy = Policy(limits=Limits(day=Limit(count=1)))
@@ -192,6 +198,7 @@ LONG_SAGAS: dict[str, Callable[[Countermand, str], Awaitable[list[str]]]] = {
         graph_messages,
         batch,
         revocation_job,
+        revocation_by_id,
         daily_limit,
         janitor,
         retried_append,
