@@ -106,8 +106,7 @@ class _Creation:
         given = as_fields({name: value for name, value in arguments_of(args).items() if name in found})
         returned = self._results.restore(result) if self._from_result else None
         for name, value in given.items():
-            echo = returned.get(name, value) if isinstance(returned, Mapping) else getattr(returned, name, value)
-            if any(_is_alike(found[name], candidate) for candidate in (value, echo)):
+            if _is_alike(found[name], value) or _is_alike(found[name], _echo_in(returned, name, value)):
                 return True
         return not given
 
@@ -197,6 +196,13 @@ def _check_overwrite_of_existing(call: StepContext, existing: JsonObject, curren
     conflict = Conflict.of([Difference(name=WHOLE, old=existing, ours=_left_by(call), current=current)])
     if not is_overwrite_chosen(call, conflict):
         raise UndoConflict(_EXISTED, conflict)
+
+
+def _echo_in(result: object, name: str, given: object) -> object:
+    """The value that a call's result has for one of its arguments; the given one if it has none."""
+    if isinstance(result, Mapping):
+        return cast("Mapping[str, object]", result).get(name, given)
+    return getattr(result, name, given)
 
 
 def _is_alike(found: JsonValue, given: object) -> bool:

@@ -52,7 +52,7 @@ class FieldChange(NamedTuple):
         return self.is_known and is_same(self.ours, value_at(fields, self.path))
 
     def compared_with(self, fields: JsonObject | None) -> Difference:
-        """The change, beside the value that an object has now."""
+        """The change, with the value that an object has now."""
         return Difference(name=".".join(self.path), old=self.old, ours=self.ours, current=value_at(fields, self.path))
 
 

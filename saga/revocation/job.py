@@ -440,7 +440,7 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
         while any(each.status in _ENDS_SOON for each in residuals) and datetime.now(UTC) < deadline:
             await asyncio.sleep(_POLL_SECONDS)
             saga = await read_saga(activity.client(), saga_id)
-            state, residuals = saga.state, saga.residuals
+            state, residuals = saga.state or state, saga.residuals
         return state
 
 

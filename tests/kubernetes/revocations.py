@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 import uuid
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ class KubernetesStore:
 
     def get(self, key: ObjectKey) -> Fields | None:
         response = self._http.get(f"{_collection(key)}/{key.name}")
-        if response.status_code == httpx.codes.NOT_FOUND:
+        if response.status_code == HTTPStatus.NOT_FOUND:
             return None
         found = response.raise_for_status().json()
         fields = {"replicas": found["spec"]["replicas"]} if key.kind == "deployments" else found["spec"]["hard"]

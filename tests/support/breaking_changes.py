@@ -27,7 +27,7 @@ BREAKS = {
         ),
         command="activity step:4:undo (capture_payment.refund_payment)",
         field="result.total",
-        message='result.total is "67.00 USD" in the history, "0.01 USD" in the code',
+        message="result.total is 67.00 USD in the history, 0.01 USD in the code",
     ),
     "swapped compensations": Break(
         history="cancelled",

@@ -75,9 +75,14 @@ def run_histories(sagas: Countermand, store: Store, *, histories: int) -> Counte
         stateful_step_count=8,
         deadline=None,
         phases=[Phase.generate],
-        suppress_health_check=list(HealthCheck),
+        suppress_health_check=[HealthCheck.too_slow],
     )
-    run_state_machine_as_test(lambda: RevocationMachine(sagas, store, tools, figures), settings=limits)
+
+    class BoundMachine(RevocationMachine):
+        def __init__(self) -> None:
+            super().__init__(sagas, store, tools, figures)
+
+    run_state_machine_as_test(BoundMachine, settings=limits)
     print(dict(figures))  # noqa: T201 - the figures of a run
     return figures
 

@@ -124,7 +124,8 @@ async def test_a_customer_cannot_revoke_what_was_done_for_them_outside_their_con
         plan = Plan(steps=ORDER_PLAN[:2], principal=Principal(tenant=tenant, user="ada"))
         saga = (await execute_plan(own.client, plan, task_queue=own.site.template.task_queue)).id
 
-        for selection in ({"id": saga}, {"tool": ORDER_PLAN[1].tool}, {"last": True}):
+        selections: list[JsonValue] = [{"id": saga}, {"tool": "reserve_stock"}, {"last": True}]
+        for selection in selections:
             assert not (await shop.post("/api/revocations", selection, "customer-own")).is_success
             assert (await shop.post("/api/revocations", selection, "operator-other")).is_success
 
