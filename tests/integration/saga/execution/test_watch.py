@@ -125,7 +125,7 @@ async def test_a_late_payment_is_refunded_once_and_soon(seconds: int) -> None:
 async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> None:
     arrivals: list[datetime] = []
 
-    async def find() -> Nothing | None:
+    async def find(_call_key: str) -> Nothing | None:
         return Nothing() if arrivals and arrivals[0] <= activity.info().scheduled_time else None
 
     async def close(result: Nothing) -> None:
