@@ -447,7 +447,7 @@ class Editing:
 
         remains: list[WithdrawnEffect] = []
         for saga in self.sagas:
-            remains += await _undo(self.chat.client, saga, actor)
+            remains += await _undo(self.chat, saga, actor)
         withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
         return await self._say(message, self.edit.model_copy(update={"withdrawn": withdrawn}), idempotency_key)
 
@@ -500,8 +500,9 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
     return _Saga(saga_id, is_open, tuple(effects))
 
 
-async def _undo(client: Client, saga: _Saga, actor: str) -> tuple[WithdrawnEffect, ...]:
+async def _undo(chat: Chat, saga: _Saga, actor: str) -> tuple[WithdrawnEffect, ...]:
     """Roll back an open saga or revoke a committed one, and return the effects that remain."""
+    client = chat.client
     if saga.is_open:
         handle = client.get_workflow_handle(saga.id)
         await if_found(handle.cancel(reason=_REASON))
@@ -510,7 +511,7 @@ async def _undo(client: Client, saga: _Saga, actor: str) -> tuple[WithdrawnEffec
     elif saga.is_undoable and await revocable(client, saga.id):
         # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
         with suppress(NotRevocable):
-            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON)
+            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON, scope=Principal(tenant=chat.tenant))
 
     if not saga.effects:
         return ()

@@ -342,7 +342,7 @@ class Fork:
         should_revoke = self.undoes and report.state in LASTING and lost == "all"
         if should_revoke and await revocable(client, report.id):
             actor = f"customer:{self.principal.user or 'anonymous'}"
-            return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED)
+            return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED, scope=self.principal)
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:

@@ -529,18 +529,21 @@ class Countermand:
         )
         return await run_to_end(client, checked, state, self.task_queue)
 
-    async def arevoke(self, saga_id: str, *, by: str, reason: str, despite_conflicts: bool = False) -> SagaReport:
+    async def arevoke(
+        self, saga_id: str, *, by: str, reason: str, scope: Principal = ANONYMOUS, despite_conflicts: bool = False
+    ) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
         Args:
-            saga_id: The saga. Check first that your user may revoke it.
+            saga_id: The saga.
             by: Who decided, for the audit log.
             reason: The reason, for the audit log.
+            scope: The tenant that has to own the saga. Add the signed-in user, so that they reach only their own.
             despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
         Raises:
-            NotRevocable: It did not commit, did nothing that can be undone, or has a conflict; or its policy has
-                ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
+            NotRevocable: It is outside the scope, did not commit, did nothing that can be undone, or has a conflict; or
+                its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
             ToolMissing: This process does not have one of its undos.
 
         Example::
@@ -557,7 +560,9 @@ class Countermand:
         for step in await all_steps(client, saga_id):
             # This raises ``ToolMissing`` now. Otherwise the revocation would wait forever for a worker with the tool.
             tools_of(client).named(step.tool)
-        return await revoke(client, saga_id, by=by, actor=actor, reason=reason, despite_conflicts=despite_conflicts)
+        return await revoke(
+            client, saga_id, by=by, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
+        )
 
     async def apreview_revoke(self, selection: "Selection", *, by: str) -> "Revocation":
         """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.

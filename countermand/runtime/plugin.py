@@ -48,7 +48,13 @@ from countermand.saga.recovery.drain import check_drained
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.saga.revocation.job import RevocationCheck, RevocationJob, read_preview, revoke_chosen
+from countermand.saga.revocation.job import (
+    RevocationCheck,
+    RevocationJob,
+    count_own_workers,
+    read_preview,
+    revoke_chosen,
+)
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.telemetry.langsmith import langsmith_tracers
@@ -174,6 +180,7 @@ class CountermandPlugin(SimplePlugin):
                 sweep_activity,
                 choose_sagas,
                 read_preview,
+                count_own_workers,
                 revoke_chosen,
                 steps_of_all_runs,
                 newest_run,

@@ -6,6 +6,9 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from temporalio import workflow
+from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
 from temporalio.client import Client, WithStartWorkflowOperation
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
@@ -86,6 +89,17 @@ async def bounded_gather(
             return await function(item)
 
     return await asyncio.gather(*map(call, items))
+
+
+async def count_workers(
+    client: Client, task_queue: str, kind: TaskQueueType.ValueType = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW
+) -> int:
+    """How many processes have polled a task queue lately. Temporal forgets one after five minutes."""
+    request = DescribeTaskQueueRequest(
+        namespace=client.namespace, task_queue=TaskQueue(name=task_queue), task_queue_type=kind
+    )
+    description = await client.workflow_service.describe_task_queue(request, retry=True)
+    return len({poller.identity for poller in description.pollers})
 
 
 # What a workflow was started with, read from its history.

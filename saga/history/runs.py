@@ -126,7 +126,11 @@ def _is_closing_after_commit(run: WorkflowExecutionDescription) -> bool:
 
 async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
     """The options for a saga's recovery or revocation: these, with the saga's own ``approver`` and ``heal_for``."""
-    own = await _options_of(client, saga_id)
+    return inherit(await _options_of(client, saga_id), options)
+
+
+def inherit(own: SagaOptions, options: SagaOptions) -> SagaOptions:
+    """As ``inherited_options``, if the saga's ``own`` options are known."""
     return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
 
 

@@ -7,13 +7,14 @@ itself would have.
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from typing import NamedTuple
 
 from pydantic import AliasPath, BaseModel, Field
 from temporalio import workflow
-from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
@@ -31,14 +32,15 @@ from countermand.saga.history.runs import (
     ClosedSaga,
     all_steps,
     describe_workflow,
+    inherit,
     inherited_options,
     predates_saga,
     read_closed,
     why_gone,
 )
 from countermand.saga.history.steps import RecordedStep, decode
-from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import RECOVER, REVOKE
+from countermand.saga.model.errors import AuditError, CountermandError
+from countermand.saga.model.ids import RECOVER, REVOKE, execution_of
 from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
@@ -270,17 +272,54 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
     return await _start_revocation(client, saga_id, Revoked(by=stopped.by, actor="janitor"), "resumed")
 
 
+class _CommittedSaga(NamedTuple):
+    """What a revocation needs of a saga. ``steps`` are those that had effects."""
+
+    steps: Sequence[RecordedStep]
+    options: SagaOptions
+    task_queue: str
+
+
 async def _start_revocation(client: Client, saga_id: str, why: Revoked, reason: str) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
+    saga = await _read_from_record(client, saga_id) or await _read_from_histories(client, saga_id)
+    # ``slim`` drops large arguments and results, which the undos then read from the histories or the record.
+    start = UndoSagaInput(saga_id=saga_id, why=why, reason=reason, steps=slim(saga.steps), options=saga.options)
+    if await start_undo(client, start, saga.task_queue):
+        return True
+
+    # If the saga's id was used again, the earlier revocation belongs to the saga that had the id before.
+    earlier = await describe_workflow(client, f"{REVOKE}{saga_id}")
+    if earlier is None or not await predates_saga(client, earlier, saga_id):
+        return False
+    return await start_undo(client, start, saga.task_queue, again=True)
+
+
+async def _read_from_record(client: Client, saga_id: str) -> _CommittedSaga | None:
+    """Read a saga that has committed in its first run, with one request to Temporal. None for any other saga."""
+    run = await describe_workflow(client, saga_id)
+    if run is None or run.status is not WorkflowExecutionStatus.COMPLETED or final_state(run, None) not in LASTING:
+        return None
+    try:
+        # A reset starts a run with another id, so this finds no record for a saga that was reset.
+        record = await read_closed(client, saga_id, execution_of(run.run_id))
+    except AuditError:
+        return None
+    if record is None or record.state not in LASTING:
+        return None
+
+    tools = [tools_of(client).find(step.tool) for step in record.steps]
+    if not any(tool is not None and tool.effect is Effect.COMPENSABLE for tool in tools):
+        # An operator's process may lack the tools. The saga's history describes them.
+        return None
+    return _CommittedSaga(record.steps, inherit(record.options, SagaOptions()), run.task_queue)
+
+
+async def _read_from_histories(client: Client, saga_id: str) -> _CommittedSaga:
+    """Read a saga from the runs of all its workflows. Raises as ``_revocable_steps``."""
     steps = await _revocable_steps(client, saga_id)
     saga = await describe_workflow(client, saga_id) or await _require_record(client, saga_id)
-    options = await inherited_options(client, saga_id, SagaOptions())
-    earlier = await describe_workflow(client, f"{REVOKE}{saga_id}")
-    # If the saga's id was used again, the earlier revocation belongs to the saga that had the id before.
-    again = earlier is not None and await predates_saga(client, earlier, saga_id)
-    # ``slim`` drops large arguments and results, which the undos then read from the histories or the record.
-    start = UndoSagaInput(saga_id=saga_id, why=why, reason=reason, steps=slim(steps), options=options)
-    return await start_undo(client, start, saga.task_queue, again=again)
+    return _CommittedSaga(steps, await inherited_options(client, saga_id, SagaOptions()), saga.task_queue)
 
 
 async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
@@ -329,12 +368,17 @@ async def _state_at_close(client: Client, saga_id: str) -> SagaState | None:
     is_recovering = recovery is not None and recovery.status is WorkflowExecutionStatus.RUNNING
     if saga.status is not WorkflowExecutionStatus.RUNNING and not is_recovering:
         return final_state(saga, recovery)
+    raise still_running(saga)
+
+
+def still_running(saga: WorkflowExecutionDescription) -> NotRevocable:
+    """The error for a saga whose workflow, or its recovery, has not closed."""
     # A saga answers its commit before its workflow has written the audit entries and closed.
     if final_state(saga, None) in LASTING:
         advice = "it has committed, so try again once a worker has ended it"
     else:
         advice = "cancel it instead, with 'temporal workflow cancel', unless it is already being rolled back"
-    raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
+    return NotRevocable(f"saga {saga.id!r} is still running: {advice}")
 
 
 async def _require_record(client: Client, saga_id: str) -> ClosedSaga:

@@ -13,11 +13,12 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import JOB
+from countermand.saga.model.ids import AUDIT, JOB
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Principal
 from countermand.saga.model.wording import counted, for_developer
 from countermand.saga.recovery.sagas import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, revocation, revoke_as
+from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, revocation, revoke_as, still_running
 from countermand.saga.revocation.job import (
     Confirmation,
     JobInput,
@@ -29,7 +30,15 @@ from countermand.saga.revocation.job import (
     page_id,
 )
 from countermand.saga.revocation.preview import Prospect, SagaPreview, Totals
-from countermand.saga.revocation.selection import ChosenSaga, Cursor, Selection, chosen_saga, read_page, resolved
+from countermand.saga.revocation.selection import (
+    ChosenSaga,
+    Cursor,
+    Selection,
+    chosen_saga,
+    is_out_of_scope,
+    read_page,
+    resolved,
+)
 
 Progress = Callable[[JobStatus], None]
 
@@ -102,7 +111,14 @@ def _describe_totals(totals: Totals, words_by_outcome: dict[str, str], *, money_
 
 
 async def revoke(
-    client: Client, saga_id: str, *, by: str, actor: str, reason: str, despite_conflicts: bool = False
+    client: Client,
+    saga_id: str,
+    *,
+    by: str,
+    actor: str,
+    reason: str,
+    scope: Principal = ANONYMOUS,
+    despite_conflicts: bool = False,
 ) -> SagaReport:
     """Undo a committed saga, with the checks of a job, and wait for the result. A repeat returns the same result.
 
@@ -112,19 +128,33 @@ async def revoke(
         by: Identifies the request, to recognize a repeated one.
         actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
         reason: The reason, for the audit log.
+        scope: The tenant that has to own the saga; and its user, if one is given.
         despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
     Returns:
         The report of the rollback. Its ``residuals`` list what is not known to be gone.
 
     Raises:
-        NotRevocable: The saga did not commit, did nothing that can be undone, or has a conflict; or its policy has
-            ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
+        NotRevocable: The saga is outside the scope, did not commit, did nothing that can be undone, or has a conflict;
+            or its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
         CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
     """
     # If the saga has just committed, this waits until it has written its record.
-    await describe_workflow(client, saga_id)
+    run = await describe_workflow(client, saga_id)
+    # This is read before the record, so that an append which ends in between is not missed.
+    append = await describe_workflow(client, f"{AUDIT}{saga_id}")
     record = await read_closed(client, saga_id)
+    if is_out_of_scope(run, record, scope):
+        # The error for another's saga must not reveal that it exists.
+        owner = f"user {scope.user!r}" if scope.user else f"tenant {scope.tenant!r}"
+        raise NotRevocable(f"saga {saga_id!r} does not exist for {owner}")
+    # The checks need the record, which a saga writes as it closes. In an outage, another workflow does that later.
+    if run is not None and run.close_time is None:
+        raise still_running(run)
+    if record is None and append is not None and append.close_time is None:
+        advice = "the audit log is behind: try again once it has the saga's record"
+        raise NotRevocable(for_developer(f"saga {saga_id} can't be checked yet, so nothing was undone", advice))
+
     if record is not None and record.state in LASTING and await revocation(client, saga_id) is None:
         if record.four_eyes:
             advice = "its policy has four_eyes: make a preview, as with --dry-run, and let them confirm that"

@@ -28,7 +28,7 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.activity_calls import despite_outage, was_not_taken
-from countermand.saga.history.requests import StoredData, read_start_input
+from countermand.saga.history.requests import StoredData, count_workers, read_start_input
 from countermand.saga.history.runs import read_closed, read_execution
 from countermand.saga.model.accounts import may_be_same_person
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
@@ -48,8 +48,8 @@ T = TypeVar("T")
 VALID_FOR = timedelta(days=1)
 """How long a preview, or a job that was stopped, waits for its confirmation."""
 
-_AT_ONCE = 8
-"""How many sagas a job looks at, or revokes, at the same time."""
+_SAGAS_PER_WORKER = 8
+"""How many sagas a job looks at, or revokes, at the same time, for each worker of its task queue."""
 
 _OUTAGE_TIMEOUT = timedelta(minutes=30)
 """How long a confirmed job waits for a provider, for each page."""
@@ -62,6 +62,7 @@ _READS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attem
 _UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
 
 _READ_PREVIEW = "countermand.read_preview"
+_COUNT_WORKERS = "countermand.count_workers"
 
 
 class Phase(StrEnum):
@@ -174,7 +175,7 @@ class RevocationJob:
     @workflow.init
     def __init__(self, given: JobInput) -> None:
         self._status = given.status
-        self._slots = asyncio.Semaphore(_AT_ONCE)
+        self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER)
         self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
 
     @workflow.run
@@ -237,6 +238,7 @@ class RevocationJob:
     async def _preview_page(self, cursor: Cursor, forecast: Forecast) -> JobInput:
         """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
         page = await _read(CHOOSE, [self._status.selection, cursor], Page)
+        await self._scale_to_workers(len(page.sagas))
         looks_by_saga = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
 
         forecaster = Forecaster(forecast)
@@ -270,6 +272,7 @@ class RevocationJob:
     async def _revoke_page(self, number: int) -> None:
         """Revoke a page's sagas, and store their report. Only sagas that share no object are revoked concurrently."""
         page = await _read(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
+        await self._scale_to_workers(len(page))
         # A page has its newest saga first, so a saga can only have to follow those whose tasks exist already.
         tasks: list[asyncio.Task[SagaPreview]] = []
         for place, each in enumerate(page):
@@ -323,6 +326,12 @@ class RevocationJob:
             return
         if not await wait_until(is_continued, within=VALID_FOR, summary="stopped"):
             raise ApplicationError("it was stopped, and not continued within a day")
+
+    async def _scale_to_workers(self, sagas: int) -> None:
+        """Set the concurrency for a page of this many sagas."""
+        if sagas > _SAGAS_PER_WORKER:
+            workers = await _read(_COUNT_WORKERS, [], int)
+            self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER * max(workers, 1))
 
     async def _in_slot(self, work: Callable[[], Awaitable[T]]) -> T:
         async with self._slots:
@@ -412,7 +421,7 @@ def _failure_of(error: ActivityError) -> str:
 
 
 async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:
-    """Read a page. If that keeps failing, as for a record that was edited, the job fails."""
+    """Run an activity that only reads. If that keeps failing, as for a record that was edited, the job fails."""
     return await workflow.execute_activity(
         name, args=args, result_type=result_type, start_to_close_timeout=CALL_TIMEOUT, retry_policy=_READS
     )
@@ -422,6 +431,12 @@ async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:
 async def read_preview(workflow_id: str) -> list[Previewed]:
     """Read a stored page of a preview."""
     return await read_start_input(activity.client(), workflow_id, list[Previewed])
+
+
+@activity.defn(name=_COUNT_WORKERS)
+async def count_own_workers() -> int:
+    """Count the workers of the job's task queue."""
+    return await count_workers(activity.client(), activity.info().task_queue)
 
 
 @activity.defn(name="countermand.revoke_chosen")

@@ -9,7 +9,7 @@ from typing import Self
 
 from pydantic import AwareDatetime, Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
 from temporalio import activity
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionDescription
 
 from countermand.saga.history.requests import owner_in
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
@@ -151,14 +151,19 @@ async def _start_time(client: Client, saga_id: str, selection: Selection) -> dat
     """When a saga began: by Temporal, or else by its record. None if neither has it, or it is somebody else's."""
     run = await describe_workflow(client, saga_id)
     record = await read_closed(client, saga_id)
-    owner = owner_in(run.typed_search_attributes) if run else None
-    if owner is None and record is not None:
-        owner = record.principal
-    if owner is not None and (owner.tenant != selection.tenant or selection.user not in {None, owner.user}):
+    if is_out_of_scope(run, record, Principal(tenant=selection.tenant, user=selection.user)):
         return None
     if run:
         return run.start_time
     return record.started if record else None
+
+
+def is_out_of_scope(run: WorkflowExecutionDescription | None, record: ClosedSaga | None, scope: Principal) -> bool:
+    """Whether a saga belongs to another tenant than ``scope``; or to another user, if ``scope`` has one."""
+    owner = owner_in(run.typed_search_attributes) if run else None
+    if owner is None and record is not None:
+        owner = record.principal
+    return owner is not None and (owner.tenant != scope.tenant or scope.user not in {None, owner.user})
 
 
 @activity.defn(name=CHOOSE)

@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from countermand import Countermand
+from tests.integration.revocation.application import Application
 from tests.integration.revocation.machine import run_histories
 from tests.integration.revocation.stores import Fields, ObjectKey
 from tests.kubernetes.cluster import Cluster
@@ -80,6 +81,7 @@ async def test_a_cluster_equals_its_twin_that_never_saw_the_revoked_sagas(cluste
         trust_env=False,
     )
     with http, Countermand(settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as sagas:
-        figures = await asyncio.to_thread(run_histories, sagas, KubernetesStore(http), histories=100)
+        store = KubernetesStore(http)
+        figures = await asyncio.to_thread(run_histories, Application(sagas, store), store, histories=100)
 
     assert figures["compensated"]

@@ -110,7 +110,14 @@ async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revo
         raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
     actor = f"customer:{call.principal.user}" if call.principal.user else "user"
     try:
-        report = await revoke(activity.client(), saga_id, by=call.step_id, actor=actor, reason="cancelled by the user")
+        report = await revoke(
+            activity.client(),
+            saga_id,
+            by=call.step_id,
+            actor=actor,
+            reason="cancelled by the user",
+            scope=call.principal,
+        )
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error
     return _revoked(report)

@@ -41,6 +41,7 @@ from countermand.cli.terminal.console import (
     stdout,
     with_hint,
 )
+from countermand.saga.model.types import Principal
 from countermand.saga.model.wording import as_one_line, counted
 from countermand.saga.revocation.client import (
     Progress,
@@ -129,9 +130,10 @@ async def revoke(
     who = checked_id("--by", by or getpass.getuser())
     chosen = _chosen_by(filters, last=last, after=after)
     _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)
-    needs_preview = bool(chosen or dry_run or csv)
+    needs_preview = bool(chosen.keys() - {"tenant"} or dry_run or csv)
     if saga_id and not needs_preview:
-        return await _revoke_one(saga_id, who, reason, despite_conflicts=despite_conflicts, as_json=json_output)
+        scope = _selection(chosen, saga_id).scope
+        return await _revoke_one(saga_id, scope, who, reason, despite_conflicts=despite_conflicts, as_json=json_output)
 
     _check_options_of_job(csv, despite_conflicts=despite_conflicts)
     # ``--job`` may only show a job, so it needs no terminal. Without one, ``_is_confirmed`` then confirms nothing.
@@ -225,11 +227,19 @@ def _selection(given: dict[str, object], saga_id: str | None) -> Selection:
         raise CommandError(as_one_line(error), USAGE) from error
 
 
-async def _revoke_one(saga_id: str, who: str, reason: str, *, despite_conflicts: bool, as_json: bool) -> int:
+async def _revoke_one(
+    saga_id: str, scope: Principal, who: str, reason: str, *, despite_conflicts: bool, as_json: bool
+) -> int:
     serve_local_undos()
     async with temporal_client() as client:
         revoking = revoke_saga(
-            client, saga_id, by=who, actor=f"operator:{who}", reason=reason, despite_conflicts=despite_conflicts
+            client,
+            saga_id,
+            by=who,
+            actor=f"operator:{who}",
+            reason=reason,
+            scope=scope,
+            despite_conflicts=despite_conflicts,
         )
         report = await with_hint(stderr(), NEEDS_WORKER, revoking)
     if as_json:

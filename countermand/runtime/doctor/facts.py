@@ -19,8 +19,7 @@ from redis.exceptions import NoPermissionError, RedisError
 from temporalio.api.common.v1 import Payload
 from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
-from temporalio.api.taskqueue.v1 import TaskQueue
-from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, GetSystemInfoRequest
+from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
@@ -39,7 +38,7 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES, if_found
+from countermand.saga.history.requests import SEARCH_ATTRIBUTES, count_workers, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset, tools_of
@@ -345,11 +344,7 @@ async def _unserved_queues(client: Client, task_queue: str, graph: ServedGraph |
     """Return the task queues that should have a worker, and that no worker has polled lately."""
     unserved: list[str] = []
     for name, kind in _expected_queues(client, task_queue, graph).items():
-        request = DescribeTaskQueueRequest(
-            namespace=client.namespace, task_queue=TaskQueue(name=name), task_queue_type=kind
-        )
-        description = await client.workflow_service.describe_task_queue(request)
-        if not description.pollers:
+        if not await count_workers(client, name, kind):
             unserved.append(name)
     return tuple(unserved)
 

@@ -7,7 +7,7 @@ import sqlite3
 import threading
 import uuid
 from collections.abc import Callable, Generator
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -181,6 +181,45 @@ def test_a_saga_that_is_named_by_its_id_is_checked_for_conflicts_too(team: Team)
 
     report = team.sagas.revoke(saga, by="ada", reason="a bad prompt", despite_conflicts=True)
     assert (report.state, team.titles[0], team.desk.booked) == ("needs_attention", "theirs", [])
+
+
+@pytest.mark.parametrize("scope", [Principal(tenant="other"), Principal(user="mallory")])
+def test_a_saga_that_is_named_by_its_id_has_to_be_in_the_scope(team: Team, scope: Principal) -> None:
+    saga = team.retitle(1, "bad")
+
+    with pytest.raises(NotRevocable, match="does not exist for"):
+        team.sagas.revoke(saga, by="mallory", reason="mischief", scope=scope)
+    assert team.titles[0] == "bad"
+
+    team.sagas.revoke(saga, by="ada", reason="a bad prompt", scope=Principal(user=team.user))
+    assert team.titles[0] == "first"
+
+
+def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path) -> None:
+    labels = {number: {"label": "new"} for number in range(12)}
+    all_are_writing = threading.Barrier(len(labels), timeout=8)
+
+    def write(number: int, value: dict[str, str]) -> None:
+        with suppress(threading.BrokenBarrierError):
+            all_are_writing.wait()
+        labels[number] = value
+
+    @restorable(read=lambda number: dict(labels[number]), write=write)
+    def relabel(number: int, label: str) -> None:
+        """Label an issue."""
+        labels[number] = {"label": label}
+
+    start = partial(Countermand, relabel, settings=simulated_settings(tmp_path), name=uuid.uuid4().hex)
+    # Two instances with the same tools would share one worker.
+    with start() as first, start(Desk().book) as second:
+        for number in labels:
+            with (first, second)[number % 2].transaction():
+                relabel(number, f"wrong {number}")
+        preview = first.preview_revoke(Selection(tool="relabel"), by="ada")
+        first.confirm_revoke(preview.id, by="ada", reason="a bad prompt")
+
+    assert not all_are_writing.broken
+    assert all(value == {"label": "new"} for value in labels.values())
 
 
 def test_objects_of_two_kinds_with_one_id_are_not_confused(team: Team) -> None:
@@ -428,6 +467,21 @@ def test_four_eyes_needs_another_person_and_the_audit_log_names_both(team: Team)
     with read_log(team.sagas.settings.state_folder / LOG_FILE) as log:
         written = repr([leaf.entry_rows for leaf in log.leaves_of(saga)])
     assert all(text in written for text in ("operator:ada", "operator:grace", preview.id, "selection"))
+
+
+@pytest.mark.nightly
+async def test_a_saga_is_not_revoked_before_its_record_can_show_its_policy(own: Countermand) -> None:
+    team = Team(own)
+    client = await own.client()
+
+    with closing(sqlite3.connect(own.settings.state_folder / LOG_FILE, isolation_level=None)) as other_writer:
+        other_writer.execute("BEGIN IMMEDIATE")
+        saga = await asyncio.to_thread(team.commit, partial(team.edit, 1, title="bad"), policy=Policy(four_eyes=True))
+        await client.get_workflow_handle(saga).result()
+        with pytest.raises(NotRevocable, match="can't be checked yet"):
+            await own.arevoke(saga, by="grace", reason="alone")
+
+    assert team.titles[0] == "bad"
 
 
 async def test_a_job_is_stopped_and_continued(own: Countermand) -> None:

@@ -7,24 +7,32 @@ Values can't tell a change from a later, equal one. So an object never gets a va
 Different objects do get equal values, which tempts a preview to confuse them.
 """
 
-import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import product
 from typing import Any, Literal, NamedTuple
 
-from hypothesis import HealthCheck, Phase, note, settings
+from hypothesis import HealthCheck, Phase, note, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from countermand import Countermand, Principal, SagaState, Selection
-from countermand.operations import Choice, Decision, NotRevocable, decide
-from countermand.saga.model.reports import Compensation, ResidualStatus
+from countermand import Principal, SagaState, Selection
+from countermand.saga.model.reports import Compensation
 from countermand.saga.revocation.preview import Prospect, SagaPreview
-from tests.integration.revocation.stores import NAMES, SIZE_FIELDS, Fields, MemoryStore, ObjectKey, Store, Tools
+from tests.integration.revocation.application import Application, ToolCall
+from tests.integration.revocation.stores import (
+    NAMES,
+    SIZE_FIELDS,
+    Fault,
+    FaultKind,
+    Fields,
+    MemoryStore,
+    ObjectKey,
+    Store,
+)
 
 _USERS = ("ada", "bob")
 
@@ -64,10 +72,15 @@ class LoggedWrite:
             store.create(self.key, self.fields)
 
 
-def run_histories(sagas: Countermand, store: Store, *, histories: int) -> Counter[str]:
-    """Check this many generated histories, and return what has happened in them."""
-    tools = Tools(store)
-    sagas.add(*tools.by_name.values())
+def run_histories(
+    application: Application,
+    store: Store,
+    *,
+    histories: int,
+    part: int = 0,
+    faults: Sequence[FaultKind] = ("read", "write"),
+) -> Counter[str]:
+    """Check this many generated histories, and return what has happened in them. Each ``part`` has other ones."""
     figures = Counter[str]()
     # A history takes seconds, so shrinking one would take an hour.
     limits = settings(
@@ -78,9 +91,10 @@ def run_histories(sagas: Countermand, store: Store, *, histories: int) -> Counte
         suppress_health_check=[HealthCheck.too_slow],
     )
 
+    @seed(part)
     class BoundMachine(RevocationMachine):
         def __init__(self) -> None:
-            super().__init__(sagas, store, tools, figures)
+            super().__init__(application, store, faults, figures)
 
     run_state_machine_as_test(BoundMachine, settings=limits)
     print(dict(figures))  # noqa: T201 - the figures of a run
@@ -88,11 +102,13 @@ def run_histories(sagas: Countermand, store: Store, *, histories: int) -> Counte
 
 
 class RevocationMachine(RuleBasedStateMachine):
-    def __init__(self, sagas: Countermand, store: Store, tools: Tools, figures: Counter[str]) -> None:
+    def __init__(
+        self, application: Application, store: Store, faults: Sequence[FaultKind], figures: Counter[str]
+    ) -> None:
         super().__init__()
-        self._sagas = sagas
+        self._application = application
         self._store = store
-        self._tools = tools
+        self._faults = faults
         self._figures = figures
         self._tenants = [f"t{uuid.uuid4().hex[:12]}" for _ in range(2)]
         self._keys = [ObjectKey(*parts) for parts in product(self._tenants, SIZE_FIELDS, NAMES)]
@@ -121,18 +137,26 @@ class RevocationMachine(RuleBasedStateMachine):
 
     def commit(self, tenant: int, user: str, calls: list[Intent]) -> None:
         principal = Principal(tenant=self._tenants[tenant], user=user)
-        with self._sagas.transaction(principal=principal) as saga:
-            for step_no, intent in enumerate(calls, start=1):
-                tool, args, writes = self._plan(principal.tenant, intent)
-                note(f"{saga.id} by {user}: {tool} {args}")
-                self._tools.by_name[tool](**args, namespace=principal.tenant)
-                self._log += [LoggedWrite(each.key, each.verb, each.fields, saga.id, step_no) for each in writes]
-        self._committed[saga.id] = principal
+        # Each call is planned for the objects that the earlier ones will have left.
+        expected = self._twin(without=())
+        planned: list[ToolCall] = []
+        writes: list[LoggedWrite] = []
+        for step_no, intent in enumerate(calls, start=1):
+            tool, args, step_writes = self._plan(expected, principal.tenant, intent)
+            planned.append(ToolCall(tool, args))
+            for write in step_writes:
+                write.apply_to(expected)
+                writes.append(replace(write, step_no=step_no))
+
+        saga_id = self._application.commit(principal, planned)
+        note(f"{saga_id} by {user}: {planned}")
+        self._log += [replace(write, saga=saga_id) for write in writes]
+        self._committed[saga_id] = principal
         self._figures["sagas"] += 1
 
     @rule(tenant=_TENANTS, intent=_EDITS)
     def edit_by_hand(self, tenant: int, intent: Intent) -> None:
-        _, _, writes = self._plan(self._tenants[tenant], intent)
+        _, _, writes = self._plan(self._store, self._tenants[tenant], intent)
         for write in writes:
             self._write_by_hand(write)
         self._figures["edits"] += 1
@@ -141,30 +165,31 @@ class RevocationMachine(RuleBasedStateMachine):
     @rule(
         pick=st.integers(0, 9),
         by=st.sampled_from(["id", "user", "after", "tool", "last"]),
-        fault=st.sampled_from(["", "", "", "read", "write"]),
+        fault=st.integers(0, 4),
+        after=st.integers(0, 3),
     )
-    def revoke(self, pick: int, by: str, fault: str) -> None:
+    def revoke(self, pick: int, by: str, fault: int, after: int) -> None:
         saga_id = [*self._committed][pick % len(self._committed)]
         principal = self._committed[saga_id]
         filters: Any = {"id": saga_id, "after": saga_id, "user": principal.user, "last": True}
-        filters["tool"] = self._sagas.report(saga_id).steps[0].tool
-        self._revoke(Selection(tenant=principal.tenant, **{by: filters[by]}), fault)
+        filters["tool"] = self._application.report(saga_id).steps[0].tool
+        selection = Selection(tenant=principal.tenant, **{by: filters[by]})
+        self._revoke(selection, Fault(self._faults[fault], after) if fault < len(self._faults) else None)
 
     def teardown(self) -> None:
         """Revoke all that is left of the busier tenant."""
         if self._committed:
-            self._revoke(Selection(tenant=self._tenants[0], since=datetime.fromtimestamp(0, UTC)), "")
+            everything = Selection(tenant=self._tenants[0], since=datetime.fromtimestamp(0, UTC))
+            # Half of the histories have no other revocation, and would otherwise have no kill.
+            self._revoke(everything, Fault("kill", len(self._log) % 3) if "kill" in self._faults else None)
 
-    def _revoke(self, selection: Selection, fault: str) -> None:
-        try:
-            result = self._sagas.preview_revoke(selection, by="operator")
-        except NotRevocable:
+    def _revoke(self, selection: Selection, fault: Fault | None) -> None:
+        result = self._application.preview(selection)
+        if result is None:
             return
         self._check_twin(without=())
         if result.to_undo:
-            self._tools.faults[fault] = 1
-            result = self._sagas.confirm_revoke(result.id, by="operator", reason="a bad prompt")
-            self._tools.faults.clear()
+            result = self._application.confirm(result.id, fault)
         note(f"{selection}: {[(line.id, line.outcome, [*map(str, line.steps)]) for line in result.sagas]}")
 
         for line in result.sagas:
@@ -180,20 +205,12 @@ class RevocationMachine(RuleBasedStateMachine):
 
         for line in result.sagas:
             if line.state is SagaState.NEEDS_ATTENTION:
-                asyncio.run(self._keep_conflicts(line.id))
+                self._application.keep_conflicts(line.id)
                 self._forget_undone_steps(line.id)
-
-    async def _keep_conflicts(self, saga_id: str) -> None:
-        """Decide as an operator would, so that the saga ends and releases its locks."""
-        client = await self._sagas.client()
-        while (report := await self._sagas.areport(saga_id)).state is not SagaState.PARTLY_COMPENSATED:
-            for residual in report.residuals:
-                if residual.status is ResidualStatus.CONFLICT:
-                    await decide(client, saga_id, Decision(step_no=residual.step_no, choice=Choice.KEEP, by="operator"))
 
     def _forget_undone_steps(self, saga_id: str) -> None:
         """Drop what a revocation has undone from the log."""
-        report = self._sagas.report(saga_id)
+        report = self._application.report(saga_id)
         undone = {step.no for step in report.steps if step.compensation in {Compensation.DONE, Compensation.NOOP}}
         for write in reversed(self._log.copy()):
             later = self._log[self._log.index(write) + 1 :]
@@ -216,25 +233,27 @@ class RevocationMachine(RuleBasedStateMachine):
         assert any(write.key in objects for write in later), f"{line.id} was left without a reason"
 
     def _check_twin(self, without: Collection[str]) -> None:
+        twin = self._twin(without)
+        assert {key: self._store.get(key) for key in self._keys} == {key: twin.get(key) for key in self._keys}
+
+    def _twin(self, without: Collection[str]) -> Store:
         twin = MemoryStore()
         for write in self._log:
             if write.saga not in without:
                 write.apply_to(twin)
-        assert {key: self._store.get(key) for key in self._keys} == {key: twin.get(key) for key in self._keys}
+        return twin
 
     def _write_by_hand(self, write: LoggedWrite) -> None:
         note(f"by hand: {write}")
         write.apply_to(self._store)
         self._log.append(write)
 
-    def _plan(self, tenant: str, intent: Intent) -> tuple[str, Fields, list[LoggedWrite]]:
+    def _plan(self, store: Store, tenant: str, intent: Intent) -> tuple[str, Fields, list[LoggedWrite]]:
         """The tool and the arguments that carry out an intent, and the writes that they make."""
         key = ObjectKey(tenant, intent.kind, intent.name)
-        exists = self._store.get(key) is not None
-        if intent.action == "scale all" and any(
-            self._store.get(ObjectKey(tenant, "deployments", name)) for name in NAMES
-        ):
-            return self._plan_bulk(tenant)
+        exists = store.get(key) is not None
+        if intent.action == "scale all" and any(store.get(ObjectKey(tenant, "deployments", name)) for name in NAMES):
+            return self._plan_bulk(store, tenant)
         if intent.action == "create" or not exists:
             write = self._resizing(key, "create")
             return f"create_{key.kind}", {"name": key.name, "size": _size_in(write)}, [] if exists else [write]
@@ -252,12 +271,12 @@ class RevocationMachine(RuleBasedStateMachine):
         tool, argument = ("scale", "replicas") if key.kind == "deployments" else ("set_cpu", "cores")
         return tool, {"name": key.name, argument: _size_in(write)}, [write]
 
-    def _plan_bulk(self, tenant: str) -> tuple[str, Fields, list[LoggedWrite]]:
+    def _plan_bulk(self, store: Store, tenant: str) -> tuple[str, Fields, list[LoggedWrite]]:
         keys = [ObjectKey(tenant, "deployments", name) for name in NAMES]
         replicas = max(self._next_value(key) for key in keys)
         for key in keys:
             self._values[key] = replicas
-        writes = [LoggedWrite(key, "patch", {"replicas": replicas}) for key in keys if self._store.get(key)]
+        writes = [LoggedWrite(key, "patch", {"replicas": replicas}) for key in keys if store.get(key)]
         return "scale_all", {"replicas": replicas}, writes
 
     def _resizing(self, key: ObjectKey, verb: Literal["create", "patch"]) -> LoggedWrite:

@@ -1,10 +1,11 @@
 # ruff: noqa: ANN401 - JSON, and options that are passed on as they are
 """The provider of the state machine, with the habits of Kubernetes' API server, and the tools that an agent gets."""
 
+import os
+import signal
 import threading
-from collections import Counter
 from copy import deepcopy
-from typing import Annotated, Any, NamedTuple, Protocol
+from typing import Annotated, Any, Literal, NamedTuple, Protocol
 
 from langchain.tools import InjectedToolArg
 
@@ -22,6 +23,20 @@ class ObjectKey(NamedTuple):
     namespace: str
     kind: str
     name: str
+
+
+FaultKind = Literal["read", "write", "kill"]
+
+
+class Fault(NamedTuple):
+    """A read fails, the write of an undo loses its answer, or the process is killed before a read or after a write.
+
+    Attributes:
+        after: How many such requests succeed first.
+    """
+
+    kind: FaultKind
+    after: int
 
 
 class Store(Protocol):
@@ -83,21 +98,28 @@ class Tools:
     """Tools that act in the namespace of their principal's tenant. No two of them share a ``read``.
 
     Attributes:
-        faults: How many of the next reads fail, and how many of the next writes of undos lose their answers.
+        fault: The fault that is yet to happen.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.faults = Counter[str]()
+        self.fault: Fault | None = None
         tools = [self._scale(), self._set_cpu(), self._scale_all()]
         for kind in SIZE_FIELDS:
             tools += [self._create(kind), self._label(kind), self._delete(kind)]
         self.by_name = {tool.name: tool for tool in tools}
 
-    def _may_fail(self, fault: str) -> None:
-        if self.faults[fault] > 0:
-            self.faults[fault] -= 1
-            raise ConnectionResetError(fault)
+    def _may_fail(self, request: Literal["read", "write"]) -> None:
+        fault = self.fault
+        if fault is None or fault.kind not in {request, "kill"}:
+            return
+        if fault.after:
+            self.fault = fault._replace(after=fault.after - 1)
+            return
+        self.fault = None
+        if fault.kind == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise ConnectionResetError(request)
 
     def _access(self, kind: str) -> Any:
         def read(principal: Principal, name: str) -> Fields | None:

@@ -98,6 +98,11 @@ class WorkflowService:
         retention = {"workflow_execution_retention_ttl": RETENTION_AT_LEAST}
         return {"namespace_info": {"name": request.namespace}, "config": retention}
 
+    async def describe_task_queue(self, request: api.DescribeTaskQueueRequest) -> Fields:
+        """The workers of a queue. Each counts as a process of its own."""
+        workers = self._namespace.queues.workers_of(request.task_queue.name)
+        return {"pollers": [{"identity": str(id(worker))} for worker in workers]}
+
     async def start_workflow_execution(self, request: api.StartWorkflowExecutionRequest) -> Fields:
         """Start a workflow."""
         earlier = self._namespace.find(request.workflow_id)

@@ -170,6 +170,10 @@ class TaskQueues:
         """Give no more tasks to a worker."""
         self._workers[worker.config.task_queue].remove(worker)
 
+    def workers_of(self, queue: str) -> list[Core]:
+        """The workers that poll a queue."""
+        return self._workers[queue]
+
     async def worker_for(self, queue: str, can_take: Callable[[Core], bool]) -> Core:
         """Wait for a worker. Those of a queue take turns."""
         while not (able := [*filter(can_take, self._workers[queue])]):
