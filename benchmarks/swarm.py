@@ -37,8 +37,8 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.serving.state import describe_graph
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import Line, split_into_pages
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.state import SwarmSettings
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
@@ -127,15 +127,13 @@ class Bench:
         """Start a swarm of orders."""
         batch = f"bench-{uuid.uuid4().hex[:8]}"
         lines = [Line(number=n, id=str(n), text=_order(n)) for n in range(1, count + 1)]
-        ref, _ = split_into_pages(batch, lines)
-        state = SwarmState(
-            batch=ref,
+        settings = SwarmSettings(
             model="stub",
             graph=DESK,
             concurrency=self.concurrency,
             options=SagaOptions(),
         )
-        await swarms.start(self.client, batch, lines, state, task_queue=swarms.queue_of_swarms(QUEUE))
+        await swarms.start(self.client, batch, lines, settings, task_queue=swarms.queue_of_swarms(QUEUE))
         return batch
 
     async def plain(self, count: int) -> float:

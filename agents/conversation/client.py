@@ -246,8 +246,19 @@ class Chat:
             self.client, content, name=name, mime_type=mime_type, tenant=self.tenant, task_queue=self.task_queue
         )
 
-    async def plan(self, text: str, *, by: str | None = None, attachments: Attachments = ()) -> TurnResult:
-        """Dry-run a request as if the user ``by`` had confirmed it. The turn is not part of the session."""
+    async def plan(
+        self,
+        text: str,
+        *,
+        by: str | None = None,
+        attachments: Attachments = (),
+        configurable: dict[str, str] | None = None,
+        context: dict[str, str] | None = None,
+    ) -> TurnResult:
+        """Dry-run a request as if the user ``by`` had confirmed it. The turn is not part of the session.
+
+        ``configurable`` and ``context`` have values for the graph's config and for its runtime context.
+        """
         turn = TurnInput(
             text=text,
             attachments=attachments,
@@ -256,6 +267,8 @@ class Chat:
             principal=Principal(user=by, tenant=self.tenant),
             confirmed=True,
             dry_run=True,
+            configurable=configurable or {},
+            context_values=context or {},
             # A dry run has no effects, so neither lists of sagas nor recovery need to find it.
             options=self.options.model_copy(update={"visibility": False}),
         )

@@ -200,7 +200,8 @@ class _Run:
         # Runs share the graph, but each has its own checkpointer, and its tenant's store.
         self._graph = copy(runner.graph)
         self._graph.store = runner.store_for(self._tenant)
-        self._config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
+        configurable = {**turn.configurable, "thread_id": self._thread}
+        self._config: RunnableConfig = {"configurable": configurable, "metadata": {TURN: given.name}}
         self._output = Output()
 
     async def run(self) -> RunOutput:
@@ -400,6 +401,10 @@ class _Run:
         wrapping = replace(self._runner.wrapping, options=self._transaction.options, always_raises=True, begin=begin)
         # The overloads of ``astream`` don't know the argument ``_wrapping``.
         graph: Any = self._graph
+        turn = self._turn
+        context = context_for(self._graph, turn.principal, turn.model, confirmed=turn.confirmed)
+        if context is not None:
+            context = {**turn.context_values, **context}
         stream_modes = ["values", "updates"]
         if self._turn.session:
             # Only a conversation has a user who reads the words as they arrive.
@@ -412,9 +417,7 @@ class _Run:
                     self._config | {"callbacks": [self._ahead, *callbacks]},
                     stream_mode=stream_modes,
                     subgraphs=True,
-                    context=context_for(
-                        self._graph, self._turn.principal, self._turn.model, confirmed=self._turn.confirmed
-                    ),
+                    context=context,
                     control=drain,
                     _wrapping=wrapping,
                 )

@@ -77,7 +77,16 @@ def describe_graph(graph: Graph, name: str, lease: timedelta, served: Collection
         keep_open=options.keep_open,
         tools=tuple(sorted(tools_in(graph).keys() & set(served))),
         takes_model=takes_turn_context(graph),
+        context_fields=_settable_fields(graph),
     )
+
+
+def _settable_fields(graph: Graph) -> tuple[str, ...]:
+    """The fields of a graph's context schema that ``context_for`` does not fill."""
+    if graph.context_schema is None:
+        return ()
+    filled = context_for(graph, Principal()) or {}
+    return tuple(name for name in get_type_hints(graph.context_schema) if name not in filled)
 
 
 def takes_turn_context(graph: Graph) -> bool:
@@ -87,7 +96,7 @@ def takes_turn_context(graph: Graph) -> bool:
 
 
 def context_for(
-    graph: ChatGraph, principal: Principal, model: str = "", *, confirmed: bool = False
+    graph: Graph, principal: Principal, model: str = "", *, confirmed: bool = False
 ) -> dict[str, object] | None:
     """Return the graph's runtime context: those of ``user_id``, ``tenant`` and ``principal`` that its schema has.
 

@@ -8,29 +8,29 @@ keep their places; lines that it adds come last. A line counts as *placed*, like
     b     placed          another text       the file is refused
     c     rolled back     another text       it is run with the new text
     d     rolled back     missing            it is withdrawn
-    e                     new                it is run
+    e     running         missing            it is cancelled, and withdrawn once it has no effect
+    f                     new                it is run
 """
 
 import hashlib
 import re
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, replace
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from temporalio.client import Client
 
 from countermand.agents.swarm.batch_file import BadLine
-from countermand.agents.swarm.lines import BatchRef, Line, load_lines, saga_id
-from countermand.agents.swarm.report import FILE_MEMO, read_start_state, read_swarm_with_retries
-from countermand.agents.swarm.state import EndedAttempt, SwarmState
+from countermand.agents.swarm.lines import Line, saga_id
+from countermand.agents.swarm.snapshot import BatchSnapshot, Change, NoSuchSwarm, read_snapshot
+from countermand.agents.swarm.state import CANCELLED, EndedAttempt, SwarmState
 from countermand.agents.turn.ending import Ending
-from countermand.saga.history.requests import if_found
 from countermand.saga.model.ids import SWARM
 
-Last = Mapping[int, EndedAttempt]
-"""The last attempt at each line that has ended, by the line's place."""
+FILE_MEMO = "file"
+"""The key of the file's name in the Temporal memo of a swarm's workflow, which a list of workflows shows."""
 
 MAX_BATCHES = 20
 """How many batches with the same file name are compared, newest first."""
@@ -46,97 +46,87 @@ class Amendment:
     Attributes:
         lines: All lines of the batch, with the file's corrections and additions.
         present: The places of the lines that the file contains.
-        corrected: The places of existing lines whose text, model or ``max_attempts`` changed.
-        reworded: The places of corrected lines whose text changed, which makes them different requests.
+        corrected: The places of existing lines whose content has changed.
+        reworded: The places of corrected lines that have become different requests.
         known_lines: How many lines the batch had before.
     """
 
     lines: tuple[Line, ...]
     present: frozenset[int]
-    corrected: tuple[int, ...]
-    reworded: tuple[int, ...]
+    corrected: frozenset[int]
+    reworded: frozenset[int]
     known_lines: int
 
-    def withdrawn(self, last: Last) -> tuple[int, ...]:
-        """Return the places of the lines that the file omits and that have no effects; these lines will not run."""
-        omitted = [place for place in range(len(self.lines)) if place not in self.present]
-        return tuple(place for place in omitted if not _is_placed(place, last))
+    @property
+    def adds_lines(self) -> bool:
+        """Whether the file has lines that the batch lacks."""
+        return len(self.lines) > self.known_lines
 
-    def changes(self, last: Last, withdrawn: Iterable[int]) -> bool:
-        """Whether the file changes what the batch has to run. ``withdrawn`` has the places withdrawn so far."""
-        adds_lines = len(self.lines) > self.known_lines
-        withdraws_or_restores_lines = set(self.withdrawn(last)) != set(withdrawn)
-        return adds_lines or withdraws_or_restores_lines or bool(self._to_correct(last))
+    @property
+    def omitted(self) -> tuple[int, ...]:
+        """The places of the lines that the file does not have."""
+        return tuple(place for place in range(len(self.lines)) if place not in self.present)
 
-    def refused(self, batch: str, last: Last) -> tuple[BadLine, ...]:
-        """Return an error for each reworded line whose earlier version may have left effects.
+    def changes(self, state: SwarmState) -> bool:
+        """Whether the file differs from the one that a batch is running."""
+        return self.adds_lines or bool(self.corrected) or self.omitted != state.omitted
+
+    def compared_with(self, changes: Sequence[Change]) -> Self:
+        """Count the added lines as reworded whose last attempt, as its record shows, was for another request."""
+        last_changes = {change.attempt.place: change for change in changes}
+        reworded = set(self.reworded)
+        for place, change in last_changes.items():
+            if place < self.known_lines or change.request == self.lines[place].request_digest:
+                continue
+            # A record of 0.4 has no digest. Such a line is refused if it has effects, and otherwise not run again.
+            if change.request or change.attempt.state.placed:
+                reworded.add(place)
+        return replace(self, corrected=self.corrected | reworded, reworded=frozenset(reworded))
+
+    def refused(self, state: SwarmState) -> tuple[BadLine, ...]:
+        """Return an error for each reworded line whose earlier version may have effects.
 
         Such a line is refused because it is unclear whether the user wants both versions.
         """
-        return tuple(
-            _refusal(batch, self.lines[place], last[place]) for place in self.reworded if _is_placed(place, last)
-        )
+        last_attempts = state.ended.last()
+        refused: list[BadLine] = []
+        for place in sorted(self.reworded):
+            line = self.lines[place]
+            if saga := state.running.get(place):
+                reason = f"saga {saga} is still running: wait for its end, or cancel the batch"
+                refused.append(BadLine(number=line.number, field="id", reason=reason))
+            elif state.may_have_effect(place):
+                refused.append(_refusal(state.batch.id, line, last_attempts[place]))
+        return tuple(refused)
 
-    def state(self, known: SwarmState, settings: SwarmState, ref: BatchRef) -> SwarmState:
-        """Return the initial state of a swarm that runs the added, corrected and not yet started lines.
-
-        Args:
-            known: The batch's previous state, from which the progress is copied.
-            settings: The state that supplies all other fields, such as the model and the concurrency.
-            ref: The reference to the stored batch that contains the amended ``lines``.
-        """
-        last = known.ended.last()
-        never_started = range(known.next, len(self.lines))
-        # An earlier file has left these out before they ran. They run if this file has them again.
-        withdrawn_unrun = {place for place in known.withdrawn if place not in last}
-        waiting = {*known.again, *never_started, *withdrawn_unrun, *self._to_correct(last)}
-        return settings.model_copy(
-            update={
-                "batch": ref,
-                # Withdrawn lines leave gaps, so all lines to run are listed in ``again``.
-                "next": len(self.lines),
-                "again": tuple(sorted(waiting & self.present)),
-                "ended": known.ended,
-                "taken": known.taken,
-                "returned": known.returned,
-                "withdrawn": self.withdrawn(last),
-            }
-        )
-
-    def _to_correct(self, last: Last) -> set[int]:
-        """The places of the corrected lines that can run, because no earlier version of them is in effect."""
-        return {place for place in self.corrected if not _is_placed(place, last)}
+    def apply(self, state: SwarmState) -> SwarmState:
+        """The state in which the file's lines are queued that are corrected, or have never run."""
+        never_run = {place for place in state.omitted if place not in state.ended.last_states}
+        wanted = {*state.queue, *never_run, *self.corrected} & self.present
+        queued = state.with_queue([place for place in wanted if not state.may_have_effect(place)])
+        return queued.model_copy(update={"omitted": self.omitted})
 
 
 def amend(before: Sequence[Line], file: Sequence[Line]) -> Amendment:
-    """Compare a batch's lines with a file that corrects or extends them."""
+    """Compare a batch's lines with a file that corrects or extends them. A new batch has no lines before."""
     lines = list(before)
+    places = {line.id: place for place, line in enumerate(before)}
     present: set[int] = set()
-    corrected: list[int] = []
-    reworded: list[int] = []
-    for line, place in zip(file, find_places(before, file), strict=True):
+    corrected: set[int] = set()
+    reworded: set[int] = set()
+    for line in file:
+        place = places.get(line.id)
         if place is None:
             present.add(len(lines))
             lines.append(line)
             continue
         present.add(place)
         if before[place].content != line.content:
-            corrected.append(place)
-        if before[place].text != line.text:
-            reworded.append(place)
+            corrected.add(place)
+        if before[place].request != line.request:
+            reworded.add(place)
         lines[place] = line
-    return Amendment(tuple(lines), frozenset(present), tuple(corrected), tuple(reworded), len(before))
-
-
-def find_places(before: Sequence[Line], file: Iterable[Line]) -> list[int | None]:
-    """Return, for each line of ``file``, the index of the line with the same id in ``before``, or None if it is new."""
-    by_id = {line.id: place for place, line in enumerate(before)}
-    return [by_id.get(line.id) for line in file]
-
-
-def _is_placed(place: int, last: Last) -> bool:
-    """Whether the last attempt at a line may have left effects."""
-    return place in last and last[place].state.placed
+    return Amendment(tuple(lines), frozenset(present), frozenset(corrected), frozenset(reworded), len(before))
 
 
 def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
@@ -146,13 +136,14 @@ def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
         Ending.COMMITTED: "was already placed",
         Ending.KEPT: "was partly placed",
         Ending.COMPENSATING: "was left rolling back",
+        Ending.PARTLY_COMPENSATED: "was only partly undone",
     }
     status = statuses.get(ended.state, "needs attention")
     return BadLine(
         number=line.number,
         field="id",
-        reason=f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id "
-        f"('countermand saga revoke {saga}' undoes a placed one)",
+        reason=f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id, "
+        f"or undo a placed one first ('countermand saga revoke {saga}')",
     )
 
 
@@ -187,21 +178,21 @@ async def find_duplicates(client: Client, file: str, batch_id: str, lines: Seque
         batch_id: The batch to run.
         lines: The file's lines.
     """
-    own = await _read_batch(client, batch_id)
-    own_ids = {line.id for line in own.lines} if own else set[str]()
+    own_ids: set[str] = set()
+    with suppress(NoSuchSwarm):
+        own_ids = {line.id for line in (await read_snapshot(client, batch_id)).lines}
     new = [line for line in lines if line.id not in own_ids]
     if not new:
         return None
 
     async with aclosing(_batches(client, file)) as batches:
         async for other_id in batches:
-            other = await _read_batch(client, other_id) if other_id != batch_id else None
-            if other is None:
+            if other_id == batch_id:
                 continue
-            placed_texts = {line.id: line.text for line in other.lines_that_may_be_placed()}
-            same = tuple(line for line in new if placed_texts.get(line.id) == line.text)
-            if same:
-                return Duplicates(other_id, same)
+            with suppress(NoSuchSwarm):
+                placed = _requests_that_may_be_placed(await read_snapshot(client, other_id))
+                if same := tuple(line for line in new if placed.get(line.id) == line.request):
+                    return Duplicates(other_id, same)
     return None
 
 
@@ -218,40 +209,13 @@ async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
             return
 
 
-@dataclass(frozen=True)
-class _StoredBatch:
-    """A batch as Temporal has it.
-
-    Attributes:
-        lines: All lines, by place.
-        withdrawn: The places of the lines that a corrected file left out.
-        final_state: The state that the swarm has returned; None if it is running, or was terminated.
-    """
-
-    lines: list[Line]
-    withdrawn: frozenset[int]
-    final_state: SwarmState | None
-
-    def lines_that_may_be_placed(self) -> list[Line]:
-        if self.final_state is not None:
-            last_attempts = self.final_state.ended.last().values()
-            return [self.lines[attempt.place] for attempt in last_attempts if attempt.state.placed]
-        # Until the swarm has completed, any of its lines may still be placed.
-        return [line for place, line in enumerate(self.lines) if place not in self.withdrawn]
-
-
-async def _read_batch(client: Client, batch_id: str) -> _StoredBatch | None:
-    """Read a batch's lines and progress; None if the batch is unknown, or its lines have expired."""
-    known = await read_swarm_with_retries(client, batch_id)
-    # A terminated swarm has neither a status nor a result, but the input of its last run names its lines.
-    state = known or await read_start_state(client, batch_id)
-    if state is None:
-        return None
-    lines = await if_found(load_lines(client, state.batch))
-    if lines is None:
-        return None
-    final_state = known if isinstance(known, SwarmState) else None
-    return _StoredBatch(lines, frozenset(state.withdrawn), final_state)
+def _requests_that_may_be_placed(batch: BatchSnapshot) -> dict[str, object]:
+    """The request of each line that has effects or may yet get them, by the line's id."""
+    state = batch.state
+    # A batch that is only paused is likely to be resumed.
+    queued = set[int]() if state.paused.startswith(CANCELLED) else set(state.queue)
+    lines = enumerate(batch.lines)
+    return {line.id: line.request for place, line in lines if place in queued or state.may_have_effect(place)}
 
 
 def _stem(file: str) -> str:

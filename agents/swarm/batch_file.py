@@ -20,7 +20,7 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from pathlib import PurePath
 from typing import Annotated, BinaryIO, NoReturn, cast
@@ -33,6 +33,7 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
 from countermand.agents.swarm.lines import Line
+from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.extensions import BatchRecord, Models
 from countermand.saga.model.masking import masked
@@ -62,6 +63,7 @@ _LINE_END = re.compile(r"\r\n|\r|\n")
 _RECODE = "save it as UTF-8 text, or pass --encoding"
 _DELIMITERS = ",;\t"
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+_RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|__.*")
 _FIRST_ROW = re.compile(r'(?: *[\r\n])*+((?:"[^"]*"|[^"\r\n])*+)')
 """Skips blank lines, and captures a CSV file's first row. Line ends within quotes don't end it."""
 
@@ -194,8 +196,52 @@ def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
 
+class LineTemplates(Frozen):
+    """How each line gets its user and its configuration. A template names fields of the line, as in ``{customer}``.
+
+    A file can't choose these by itself, because it may come from anyone.
+
+    Attributes:
+        user: The template for the user of the line's principal.
+        configurable: Templates for the values of ``config["configurable"]``, by their keys.
+        context: Templates for the fields of the graph's runtime context, by their names.
+    """
+
+    user: str | None = None
+    configurable: Mapping[str, str] = Field(default_factory=dict[str, str])
+    context: Mapping[str, str] = Field(default_factory=dict[str, str])
+
+    @property
+    def templates(self) -> list[str]:
+        """All of them."""
+        return [*([] if self.user is None else [self.user]), *self.configurable.values(), *self.context.values()]
+
+    def check_for(self, graph: ServedGraph) -> None:
+        """Raise ``BatchInvalid`` unless the lines of a graph can have these values."""
+        if self.user is not None and graph.policy.four_eyes:
+            raise BatchInvalid(
+                "lines can't have users of their own under four_eyes, which has to know who has started the batch"
+            )
+        for key in self.configurable:
+            if _RESERVED_KEY.fullmatch(key):
+                raise BatchInvalid(f"the configurable key {key!r} belongs to LangGraph or Countermand: use another")
+        for field in self.context:
+            if field not in graph.context_fields:
+                known = ", ".join(graph.context_fields) or "none"
+                raise BatchInvalid(f"a line can't set {field!r} in the context of {graph.name}; it can set: {known}")
+
+
+_NO_TEMPLATES = LineTemplates()
+
+
 def read_batch(
-    source: BinaryIO, toolset: Toolset, *, name: str, encoding: str = "utf-8", prompt: str | None = None
+    source: BinaryIO,
+    toolset: Toolset,
+    *,
+    name: str,
+    encoding: str = "utf-8",
+    prompt: str | None = None,
+    templates: LineTemplates = _NO_TEMPLATES,
 ) -> Batch:
     """Read and check a whole file: JSONL or CSV, by its name's extension, or else by its first character.
 
@@ -205,6 +251,7 @@ def read_batch(
         name: The file's name.
         encoding: Its encoding, unless it begins with a byte order mark.
         prompt: A template for each request, as in ``Refund order {order_id}``. Only the ``id`` field stays special.
+        templates: Make each line's user and configuration of its fields.
 
     Raises:
         BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV rows are unclear.
@@ -214,9 +261,11 @@ def read_batch(
         raise BatchInvalid(f"{name}: larger than {MAX_FILE_BYTES:,} bytes: split it into several batches")
     if prompt is not None:
         _check_prompt(prompt, name)
+    for template in templates.templates:
+        _check_braces(template, f"the template {template!r}", name)
     text = _decode(raw, encoding, name)
 
-    parser = _Parser(toolset, prompt, name)
+    parser = _Parser(toolset, prompt, templates, name)
     if _is_csv(name, text):
         parser.parse_csv(text)
     else:
@@ -227,9 +276,13 @@ def read_batch(
 def _check_prompt(prompt: str, name: str) -> None:
     if not _PLACEHOLDER.search(prompt):
         raise BatchInvalid(f"{name}: the prompt would be the same for all lines: name a field, as in {{order_id}}")
-    without_placeholders = _PLACEHOLDER.sub("", prompt)
+    _check_braces(prompt, "the prompt", name)
+
+
+def _check_braces(template: str, shown: str, name: str) -> None:
+    without_placeholders = _PLACEHOLDER.sub("", template)
     if "{" in without_placeholders or "}" in without_placeholders:
-        raise BatchInvalid(f"{name}: a brace in the prompt is out of place: write each field as in {{order_id}}")
+        raise BatchInvalid(f"{name}: a brace in {shown} is out of place: write each field as in {{order_id}}")
 
 
 def _decode(raw: bytes, encoding: str, name: str) -> str:
@@ -263,11 +316,13 @@ def _is_csv(name: str, text: str) -> bool:
 class _Parser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self, toolset: Toolset, prompt: str | None, name: str) -> None:
+    def __init__(self, toolset: Toolset, prompt: str | None, templates: LineTemplates, name: str) -> None:
         self._name = name
         self._prompt = prompt
-        # The fields that the prompt names; empty without a prompt.
-        self._in_prompt = [_field_name(field) for field in _PLACEHOLDER.findall(prompt or "")]
+        self._templates = templates
+        # The fields that the prompt or another template names.
+        placeholders = _PLACEHOLDER.findall("\n".join([prompt or "", *templates.templates]))
+        self._in_templates = [_field_name(field) for field in placeholders]
         self._record_line = _record_line(toolset.batch_record) if toolset.batch_record else _TextLine
         # The fields that a line may have if there is no prompt, each listed once.
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
@@ -275,7 +330,7 @@ class _Parser:
         self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=toolset.models))
         self._lines: list[Line] = []
         self._bad: list[BadLine] = []
-        # The numbers of the lines that give no id, and how often each text has occurred among them.
+        # The numbers of the lines that give no id, and how often each request has occurred among them.
         self._without_id: set[int] = set()
         self._occurrences: Counter[str] = Counter()
 
@@ -328,7 +383,7 @@ class _Parser:
             return
 
         # With a prompt, the columns that it does not name are ignored, and so are lost values in them.
-        used = {"id", *self._in_prompt} if self._prompt else set(header)
+        used = {"id", *self._in_templates} if self._prompt else set(header)
         # An empty cell counts as a field that is not given, so that the field's default applies.
         cells = {column: cell for column, cell in zip(header, row, strict=True) if column and cell and column in used}
         for column, cell in cells.items():
@@ -341,12 +396,12 @@ class _Parser:
     def _header(self, row: list[str], place: str) -> list[str]:
         """Validate the header row and return its column names. Empty names are allowed: spreadsheets export them."""
         header = [_field_name(cell) for cell in row]
-        for field in self._in_prompt:
+        for field in self._in_templates:
             if field not in header:
                 raise BatchInvalid(f"{place}: the header has no column {field!r}: it is {', '.join(header)[:200]!r}")
         named_columns = [cell for cell in header if cell]
         for cell, count in Counter(named_columns).items():
-            if not self._prompt and cell not in self._fields:
+            if not self._prompt and cell not in {*self._fields, *self._in_templates}:
                 raise BatchInvalid(
                     f"{place}: unknown field {cell[:80]!r} in the header: use {', '.join(self._fields)}, "
                     "or 'countermand swarm run --prompt'"
@@ -369,31 +424,46 @@ class _Parser:
             return False
         return True
 
-    def _with_prompt(self, number: int, record: Record, prompt: str) -> Record | None:
-        """Fill the prompt from a record. If a value is missing or ambiguous, record a bad line and return None."""
+    def _values_for_templates(self, number: int, record: Record) -> dict[str, str] | None:
+        """The fields that templates name. If a value is missing or ambiguous, record a bad line and return None."""
+        if not self._in_templates:
+            return {}
         values = {_field_name(field): value for field, value in record.items()}
         if len(values) < len(record):
             self._refuse(number, "line", "the names of two fields differ only in case or spaces: rename one")
             return None
-        for field in self._in_prompt:
+        for field in self._in_templates:
             value = values.get(field)
             if isinstance(value, dict | list | None) or not str(value).strip():
-                self._refuse(number, field, "the prompt needs a single value for this field")
+                self._refuse(number, field, "the prompt or a template needs a single value for this field")
                 return None
+        return {field: str(values[field]).strip() for field in self._in_templates}
 
-        text = _PLACEHOLDER.sub(lambda field: str(values[_field_name(field[1])]).strip(), prompt)
-        if values.get("id") is None:
-            return {"text": text}
-        return {"text": text, "id": str(values["id"])}
+    def _request_in(self, record: Record, values: Mapping[str, str]) -> Record:
+        """The fields of a line without those that only templates use. A prompt makes the field ``text``."""
+        if not self._prompt:
+            return {
+                field: value
+                for field, value in record.items()
+                if field in self._fields or _field_name(field) not in values
+            }
+        request: Record = {"text": _filled(self._prompt, values)}
+        for field, value in record.items():
+            if _field_name(field) == "id" and value is not None:
+                request["id"] = str(value)
+        return request
 
     def _parse_line(self, number: int, given: Record, *, strict: bool) -> None:
         """Add a record as a line, or else note what is wrong with it. With ``strict``, "3" is not a number."""
-        record = self._with_prompt(number, given, self._prompt) if self._prompt else given
-        if record is None or not self._has_valid_text(number, record):
+        values = self._values_for_templates(number, given)
+        if values is None:
+            return
+        record = self._request_in(given, values)
+        if not self._has_valid_text(number, record) or not self._has_valid_text(number, {**values}):
             return
         fields = self._validate(number, record, strict=strict)
         if fields is not None:
-            self._add_line(number, fields)
+            self._add_line(number, fields, values)
 
     def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
         """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
@@ -413,19 +483,31 @@ class _Parser:
             return None
         return fields
 
-    def _add_line(self, number: int, fields: _TextLine | _RecordLine) -> None:
-        # Masked before the id is made from it: the digest of a card number is as sensitive as the number.
+    def _add_line(self, number: int, fields: _TextLine | _RecordLine, values: Mapping[str, str]) -> None:
+        templates = self._templates
+        user = None if templates.user is None else _filled(templates.user, values)
+        if user is not None and not re.fullmatch(ID_PATTERN, user):
+            self._refuse(number, "user", f"use 1 to 64 letters, digits, dots, underscores or dashes, not {user!r}")
+            return
+        # Masked before the id is made from them: the digest of a card number is as sensitive as the number.
         text = masked(fields.as_text())
+        configurable = {key: masked(_filled(each, values)) for key, each in templates.configurable.items()}
+        context = {field: masked(_filled(each, values)) for field, each in templates.context.items()}
+
+        request = json.dumps([text, user, configurable, context], sort_keys=True) if templates.templates else text
         if fields.id is None:
             self._without_id.add(number)
-            self._occurrences[text] += 1
+            self._occurrences[request] += 1
         self._lines.append(
             Line(
                 number=number,
-                id=fields.id or _id_of(text, self._occurrences[text]),
+                id=fields.id or _id_of(request, self._occurrences[request]),
                 text=text,
                 model=fields.model,
                 max_attempts=fields.max_attempts,
+                user=user,
+                configurable=configurable,
+                context=context,
             )
         )
 
@@ -483,6 +565,10 @@ class _Parser:
         for line in same_id:
             others = ", ".join(str(other.number) for other in same_id[:_MAX_LISTED] if other is not line)
             self._refuse(line.number, "id", f"line {others}{more} has the same id, {line.id!r}, but {problem}")
+
+
+def _filled(template: str, values: Mapping[str, str]) -> str:
+    return _PLACEHOLDER.sub(lambda field: values[_field_name(field[1])], template)
 
 
 def _misfit(row: list[str], header: list[str]) -> str:

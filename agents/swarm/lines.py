@@ -1,37 +1,22 @@
-"""The lines of a batch, the pages in which Temporal keeps them, and their results.
-
-A result includes the money that the line has moved. A tool declares its part in that with ``Monitoring(money=...)``: a
-*hold* only reserves money, a *capture* takes it, and a *refund* returns it.
-"""
+"""The lines of a batch, the ids of their sagas, and the pages in which Temporal keeps the lines."""
 
 import hashlib
-import json
-import re
-from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
+from operator import not_
 from typing import NamedTuple
 
-from langchain_core.messages import ToolMessage
 from pydantic import Field
 from temporalio import activity, workflow
-from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
+from temporalio.client import Client
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TurnResult
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import StoredData, bounded_gather, if_found, read_start_input
-from countermand.saga.model.masking import Masked
-from countermand.saga.model.options import MoneyMove
-from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import Compensation, StepReport
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import ID_PATTERN, Frozen, Outcome
-from countermand.saga.model.wording import as_one_line, without_detail
+from countermand.saga.model.types import ID_PATTERN, Frozen
 
 PAGE = "page/"
 """``page/<digest>`` holds a page of a batch."""
@@ -40,34 +25,60 @@ PAGE_LINES = 200
 PAGE_BYTES = 256_000
 """The limits of a page; the server rejects payloads above 2 MB, and warns above 512 KB."""
 
-_NUMBERED = re.compile(r"[\w-]*\d[\w.-]*")
-"""A word with a digit, such as a request's id or a time."""
-
-Amounts = dict[str, int]
-"""Minor units by currency."""
-
 
 class Line(Frozen):
-    """One line of a batch, checked. ``number`` counts the file's lines from 1; ``id`` identifies the request.
+    """One line of a batch, checked and masked.
 
-    The id of a line that gives none is made from its text, and from how many lines above it have the same text.
+    Attributes:
+        number: Its number in the file, from 1.
+        id: Identifies the request. By default it is made from the request, and from how often that occurs above.
+        text: The message to the agent.
+        model: The model, in place of the batch's.
+        max_attempts: The most attempts at each tool call.
+        user: The user on whose behalf it runs, in place of the batch's.
+        configurable: Values for the graph's ``config["configurable"]``.
+        context: Values for the graph's runtime context.
     """
 
     number: int = Field(ge=1)
     id: str = Field(pattern=ID_PATTERN)
-    text: Masked
+    text: str
     model: str | None = None
     max_attempts: int | None = None
+    user: str | None = Field(default=None, pattern=ID_PATTERN, exclude_if=not_)
+    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    context: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+
+    @property
+    def request(self) -> tuple[object, ...]:
+        """What the line asks for, and for whom. If that changes, it is another request."""
+        return self.text, self.user, *sorted(self.configurable.items()), None, *sorted(self.context.items())
+
+    @property
+    def request_digest(self) -> str:
+        """The digest of the ``request``, which the record of the line's saga keeps."""
+        return digest(self.model_dump(include={"text", "user", "configurable", "context"}))
 
     @property
     def content(self) -> tuple[object, ...]:
-        """Everything that the line requests; lines with the same id must have the same content."""
-        return self.text, self.model, self.max_attempts
+        """The request, and how it is run. Lines with the same id must have the same content."""
+        return self.request, self.model, self.max_attempts
 
 
 def saga_id(batch: str, line: Line, attempt: int) -> str:
     """The id of a line's saga. Every attempt has its own, because a saga id is never used twice."""
     return f"{batch}/{line.id}" if attempt == 1 else f"{batch}/{line.id}/{attempt}"
+
+
+def parse_saga_id(saga: str) -> tuple[str, int] | None:
+    """The line's id and the attempt in an id that ``saga_id`` has made; None for any other id."""
+    match saga.split("/"):
+        case [_, line_id]:
+            return line_id, 1
+        case [_, line_id, attempt] if attempt.isdecimal():
+            return line_id, int(attempt)
+        case _:
+            return None
 
 
 # The lines of a batch in pages that Temporal keeps, so that every worker can read them.
@@ -83,7 +94,7 @@ class Page(Frozen):
     batch: str
     lines: tuple[Line, ...]
 
-    @property
+    @cached_property
     def workflow_id(self) -> str:
         """The workflow that keeps the page."""
         return f"{PAGE}{hashlib.sha256(self.model_dump_json().encode()).hexdigest()[:40]}"
@@ -145,21 +156,18 @@ def split_into_pages(batch_id: str, lines: Iterable[Line]) -> PagedBatch:
 
 
 async def store_pages(client: Client, pages: Iterable[Page], *, task_queue: str) -> None:
-    """Store pages; those that are already stored stay as they are."""
+    """Store pages, which needs no worker. Those that are already stored stay as they are."""
 
     async def store(page: Page) -> None:
-        try:
-            await client.execute_workflow(
+        # A workflow that exists already has the same content, since its id is the digest of that.
+        with suppress(WorkflowAlreadyStartedError):
+            await client.start_workflow(
                 StoredData.run,
                 page,
                 id=page.workflow_id,
                 task_queue=task_queue,
-                id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
-                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             )
-        except WorkflowAlreadyStartedError:
-            # The page's workflow has completed earlier, and its id is the digest of the same content.
-            return
 
     await bounded_gather(store, pages)
 
@@ -188,167 +196,3 @@ def _pages(batch_id: str, lines: Iterable[Line]) -> Iterator[Page]:
         size += line_size
     if page:
         yield Page(batch=batch_id, lines=tuple(page))
-
-
-# The result of a batch's line: how its saga ended, and the money it moved.
-
-
-class LineEnd(Frozen):
-    """How a line ended, and the money it moved. ``taken`` is the gross amount, before ``returned`` is subtracted.
-
-    ``reason`` is why it has failed, without the numbers and ids in which lines differ; empty if it has not failed.
-    """
-
-    state: Ending
-    reason: str = ""
-    taken: Amounts = Field(default={})
-    returned: Amounts = Field(default={})
-
-
-TERMINATED = LineEnd(state=Ending.NEEDS_ATTENTION)
-"""The end of a line whose workflow was terminated: recovery undoes it, and the batch's report reads its outcome."""
-
-
-def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
-    """How a line ended, from its saga's result."""
-    taken, returned = money_moved(result, tools)
-    cause = result.saga.cause
-    reason = ""
-    if cause:
-        # Without their ids and times, the messages of lines that fail for one reason are equal. A swarm compares them,
-        # and pauses itself after many equal ones in a row.
-        reason = _NUMBERED.sub("…", as_one_line(without_detail(cause.message)))
-    return LineEnd(state=result.ending, reason=reason, taken=taken, returned=returned)
-
-
-class MoneyMoved(NamedTuple):
-    """What a saga has taken from its customer, and how much it has returned by refunds and undos."""
-
-    taken: Amounts
-    returned: Amounts
-
-
-def money_moved(result: TurnResult, tools: Toolset) -> MoneyMoved:
-    """Return the money that a saga took and the money that it returned, by its tools' ``money`` declarations."""
-    payments = _Payments(result, tools)
-    for step in result.saga.steps:
-        # A repeated step has only got the result of an earlier call.
-        if not step.repeated:
-            payments.add(step)
-    return MoneyMoved(dict(payments.taken), dict(payments.returned))
-
-
-class _Payments:
-    """Adds up the money of a saga's steps. A report has no amounts, so they come from the turn's tool messages."""
-
-    def __init__(self, result: TurnResult, tools: Toolset) -> None:
-        self.taken = Counter[str]()
-        self.returned = Counter[str]()
-
-        # By the name of each tool that moves money: its kind of move, and the amounts that no step has claimed yet.
-        self._moves: dict[str, MoneyMove] = {}
-        for step in result.saga.steps:
-            tool = tools.find(step.tool)
-            if tool and tool.monitoring.money:
-                self._moves[step.tool] = tool.monitoring.money
-        self._amounts = {name: deque(_amounts(result, tools.named(name))) for name in self._moves}
-
-        holding_tools = [name for name, move in self._moves.items() if move == "hold"]
-        held = [amount for name in holding_tools for amount in self._amounts[name]]
-        self._last_held = held[-1] if held else None
-        self._is_hold_undone = any(
-            step.tool in holding_tools and step.compensation is Compensation.DONE for step in result.saga.steps
-        )
-
-    def add(self, step: StepReport) -> None:
-        """Count the saga's next step."""
-        move = self._moves.get(step.tool)
-        if move == "capture":
-            self._add_capture(step)
-        elif move == "refund":
-            self._add_refund(step)
-
-    def _add_capture(self, step: StepReport) -> None:
-        is_undone = step.compensation is Compensation.DONE
-        # Say a capture has timed out, so it has no result with an amount. If it was undone, it counts as having taken
-        # the amount of the saga's last hold.
-        has_taken = step.outcome is Outcome.DONE or is_undone
-        amount = self._claim_amount(step) or self._last_held
-        if amount is None or not has_taken:
-            return
-        self.taken[amount.currency] += amount.amount
-
-        # If the capture's own undo has failed, the undo of its hold may still have returned the money.
-        is_returned_by_hold = step.compensation is Compensation.FAILED and self._is_hold_undone
-        if is_undone or is_returned_by_hold:
-            self.returned[amount.currency] += amount.amount
-
-    def _add_refund(self, step: StepReport) -> None:
-        amount = self._claim_amount(step)
-        # A refund that was itself undone has returned nothing.
-        if amount is not None and step.compensation is not Compensation.DONE:
-            self.returned[amount.currency] += amount.amount
-
-    def _claim_amount(self, step: StepReport) -> Money | None:
-        """Take the next amount of a step's tool. Only the steps that are done have a result, in the same order."""
-        amounts = self._amounts[step.tool]
-        if step.outcome is Outcome.DONE and amounts:
-            return amounts.popleft()
-        return None
-
-
-def _amounts(result: TurnResult, tool: ToolSpec) -> list[Money]:
-    """The amounts in a tool's results, in the order of its calls."""
-    if tool.outbox:
-        # An outbox tool's call is queued, and runs only at the commit. So its message does not have its result.
-        return []
-    # The declaration of a tool that moves money requires exactly one field of type ``Money`` in its result.
-    (field,) = tool.money_fields
-    amounts: list[Money] = []
-    for message in result.messages:
-        if isinstance(message, ToolMessage) and message.name == tool.name and message.status == "success":
-            # An application's graph may have rewritten the message.
-            with suppress(ValueError, LookupError, TypeError):
-                amounts.append(Money.model_validate(json.loads(message.text)[field]))
-    return amounts
-
-
-async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
-    """How a line ended; None while its saga runs.
-
-    Raises:
-        RPCError: The saga does not exist, or Temporal does not respond.
-    """
-    handle = client.get_workflow_handle_for(GraphTurn.run, saga_id)
-    description = await handle.describe()
-    if description.close_time is None:
-        return None
-    try:
-        return end_of(await handle.result(), tools_of(client))
-    except WorkflowFailureError:
-        # A saga that rolls back still returns a result. A workflow without one counts as terminated.
-        return TERMINATED
-
-
-@activity.defn(name="read_end")
-async def read_end(saga_id: str) -> LineEnd:
-    """Return the outcome of a line that an earlier swarm run started. Raises a retryable error while its saga runs."""
-    end = await end_if_closed(activity.client(), saga_id)
-    if end is None:
-        # Temporal's retries do the polling. ``BENIGN`` keeps this expected error out of its warnings and metrics.
-        raise ApplicationError(
-            f"{saga_id} is still running",
-            next_retry_delay=timedelta(milliseconds=500),
-            category=ApplicationErrorCategory.BENIGN,
-        )
-    return end
-
-
-async def wait_for_end(saga_id: str) -> LineEnd:
-    """Wait, in workflow code, for the end of a line that an earlier run of the swarm started."""
-    return await workflow.execute_activity(
-        read_end,
-        saga_id,
-        start_to_close_timeout=timedelta(seconds=10),
-        retry_policy=RetryPolicy(maximum_interval=timedelta(seconds=5)),
-    )

@@ -1,28 +1,22 @@
 """The state of a swarm: what its workflow starts with, continues with and returns, and what its clients read.
 
-A line's *place* is its position in the batch, from 0. Each *attempt* at a line is a saga of its own. These words are
-also used throughout:
-
-- *paused*: the swarm starts no more lines. It is also *stopped* if it has paused itself, after too many failures.
-- *pending*: a running line waits for a provider to finish a step, such as a bank transfer that takes days.
-- *withdrawn*: the user has run a corrected file that no longer has the line.
-- *taken*, *returned*: the money that the lines have charged, and how much of it they have refunded.
-
-The field names are part of the histories of running swarms: never rename them.
+A line's *place* is its position in the batch, from 0. Each *attempt* at a line is a saga of its own. At any time, a
+line is queued, running or ended; or else it is *withdrawn*: the latest file omits it, and it has no effect.
 """
 
 import math
 import zlib
 from base64 import b64decode, b64encode
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
 from pydantic_core import from_json, to_json
 
-from countermand.agents.swarm.lines import Amounts, BatchRef
+from countermand.agents.swarm.lines import BatchRef
+from countermand.agents.swarm.outcomes import Amounts, MoneyMoved
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import LineWait
 from countermand.agents.turn.served import ServedGraph
@@ -39,6 +33,8 @@ _LETTERS = {
     Ending.COMPENSATING: "r",
     Ending.COMPENSATED: "u",
     Ending.NEEDS_ATTENTION: "a",
+    Ending.REVOKED: "v",
+    Ending.PARTLY_COMPENSATED: "p",
 }
 """How endings are written. They are part of the histories of running swarms: never change them."""
 
@@ -50,14 +46,17 @@ LINES_PER_RUN = 500
 MAX_CONCURRENCY = 500
 """Sagas at once; the server allows a workflow 2,000 pending children."""
 
-MAX_PENDING = 1_000
-"""The most lines that may wait for a provider without counting against the concurrency."""
+MAX_WAITING = 1_000
+"""The most lines that may wait, as for an approval, without counting against the concurrency."""
 
 MAX_ATTEMPTS = 300_000
 """The most attempts at a batch's lines, over all retries; their states have to fit into a payload of 2 MB."""
 
-_WITHOUT_EFFECT = {state for state in Ending if not state.placed}
-"""The endings after which no effect remains: the line was rolled back completely, or it never had an effect."""
+FAILED = frozenset({Ending.COMPENSATED, Ending.NO_EFFECT})
+"""The endings of the lines that ``--retry-failed`` runs again."""
+
+CANCELLED = "cancelled"
+"""Begins the reason for the pause of a batch whose running lines are cancelled."""
 
 
 # The attempts at a batch's lines that have ended.
@@ -106,6 +105,13 @@ class EndedAttempts:
             self.numbers.append(attempt.attempt)
             self.states.append(attempt.state)
             self.last_states[attempt.place] = attempt.state
+
+    def updated(self, attempts: Iterable[EndedAttempt]) -> "EndedAttempts":
+        """A copy in which these attempts have their new states. Those that it lacks are added."""
+        by_number = {(each.place, each.attempt): each for each in (*self, *attempts)}
+        copy = EndedAttempts()
+        copy.extend(by_number.values())
+        return copy
 
     def part(self, start: int, stop: int | None = None) -> tuple[EndedAttempt, ...]:
         """The attempts from ``start`` up to ``stop``, both counted from 0."""
@@ -183,18 +189,30 @@ class Streak(Frozen):
         return Streak(reason=reason, lines=self.lines + 1)
 
 
-class LateRollback(Frozen):
-    """An attempt that was undone completely only after it had ended, and the money that this returned."""
+def endings_to_retry(*, failed: bool, revoked: bool) -> set[Ending]:
+    """The endings of the lines that run again. A revocation was somebody's decision, so it is no failure."""
+    endings = set(FAILED) if failed else set[Ending]()
+    if revoked:
+        endings.add(Ending.REVOKED)
+    return endings
 
-    attempt: EndedAttempt
-    returned: Amounts
 
+class SwarmSettings(Frozen):
+    """How a batch's lines are run.
 
-class SwarmState(Frozen):
-    """The settings and the progress of a swarm."""
+    Attributes:
+        file: The name of the file that the lines came from, if it has one.
+        graph: The graph that answers them.
+        model: The model of the lines that name none.
+        principal: The owner of the batch, and the principal of the lines that name no user.
+        options: The options of their sagas.
+        concurrency: How many lines run at a time, without those that wait.
+        lines_per_run: After how many lines the workflow continues as new.
+        stop_after: After how many failures the batch pauses. By default, when many in a row have one reason.
+        limit: How many more lines are started before the batch pauses.
+    """
 
-    batch: BatchRef
-    file: str = Field(default="", description="The name of the file that the lines came from, if it has one.")
+    file: str = ""
     graph: ServedGraph
     model: str = ""
     principal: Principal = Principal()
@@ -202,108 +220,142 @@ class SwarmState(Frozen):
     concurrency: int = Field(default=32, ge=1, le=MAX_CONCURRENCY)
     lines_per_run: int = Field(default=LINES_PER_RUN, ge=1)
     stop_after: StopAfter | None = None
-    paused: str = Field(default="", description="Why no more lines are started; empty if lines are started.")
-    stopped: bool = Field(default=False, description="Whether it paused itself after too many failures.")
-    cancelled: bool = False
-    next: int = Field(default=0, description="The place of the first line that was never started.")
-    again: tuple[int, ...] = Field(default=(), description="Earlier places to start again, or to wait for.")
-    pending: dict[str, LineWait] = Field(default={}, description="By saga, the lines that wait for a provider.")
+    limit: int | None = Field(default=None, ge=0)
+
+
+class SwarmState(Frozen):
+    """The settings and the progress of a batch.
+
+    Attributes:
+        batch: Its lines.
+        settings: How they are run.
+        generation: How often a client has started its swarm. Each time, ``ended`` may get another order.
+        paused: Why no more lines are started; empty if they are.
+        again: The places before ``next`` that are queued.
+        next: The place from which on all lines are queued.
+        running: The saga of each running line, by its place.
+        waits: What running lines wait for, by their sagas.
+        ended: The attempts that have ended.
+        omitted: The places of the lines that the latest file does not have.
+        failed: How many lines have failed in this generation.
+        streak: The latest failures in a row.
+        money: What all attempts have moved.
+    """
+
+    batch: BatchRef
+    settings: SwarmSettings
+    generation: int = 0
+    paused: str = ""
+    again: tuple[int, ...] = ()
+    next: int = 0
+    running: dict[int, str] = Field(default_factory=dict[int, str])
+    waits: dict[str, LineWait] = Field(default_factory=dict[str, LineWait])
     ended: EndedField = Field(default_factory=EndedAttempts)
-    failed: int = Field(default=0, description="Lines that failed since the start or the last resume.")
+    omitted: tuple[int, ...] = ()
+    failed: int = 0
     streak: Streak = Streak()
-    taken: Amounts = Field(default={})
-    returned: Amounts = Field(default={})
-    withdrawn: tuple[int, ...] = Field(
-        default=(), description="Places that a corrected file left out, and that have no effects."
-    )
+    money: MoneyMoved = MoneyMoved()
 
     @property
-    def waiting(self) -> int:
-        """How many lines are left to run."""
-        return max(0, self.batch.lines - self.next) + len(self.again)
+    def queue(self) -> list[int]:
+        """The places of the lines that are left to start, in their order."""
+        return [*self.again, *range(self.next, self.batch.lines)]
 
-    def failures(self) -> list[int]:
-        """The places of lines that can be tried again, because they have no effects."""
-        withdrawn = {*self.withdrawn}
-        last = self.ended.last_states.items()
-        return [place for place, state in last if state in _WITHOUT_EFFECT and place not in withdrawn]
+    @property
+    def withdrawn(self) -> set[int]:
+        """The places of the omitted lines that have no effect, and so no longer belong to the batch."""
+        return {place for place in self.omitted if not self.may_have_effect(place)}
 
-    def after(self, rollbacks: Iterable[LateRollback]) -> Self:
-        """Return the state with these attempts marked as compensated and their refunds added, each at most once."""
-        refunds = {rollback.attempt: rollback.returned for rollback in rollbacks}
-        if not refunds:
+    def may_have_effect(self, place: int) -> bool:
+        """Whether a line is running, or its last attempt may have left effects. It must not be started then."""
+        last = self.ended.last_states.get(place)
+        return place in self.running or (last is not None and last.placed)
+
+    def ended_lines(self) -> dict[int, Ending]:
+        """The ending of each line that is not queued, running or withdrawn, by its place."""
+        others = {*self.again, *self.running, *self.withdrawn}
+        return {place: last for place, last in self.ended.last_states.items() if place not in others}
+
+    def with_queue(self, places: Collection[int]) -> Self:
+        """The state with exactly these places queued. Those that reach to the batch's end take no space."""
+        queued = set(places)
+        first_of_rest = self.batch.lines
+        while first_of_rest - 1 in queued and first_of_rest - 1 not in self.ended.last_states:
+            first_of_rest -= 1
+        again = tuple(sorted(place for place in queued if place < first_of_rest))
+        return self.model_copy(update={"again": again, "next": first_of_rest})
+
+    def with_ended(self, attempts: Collection[EndedAttempt], money: MoneyMoved) -> Self:
+        """The state with attempts that have ended or changed without the swarm's knowledge, and their added money."""
+        if not attempts:
             return self
-
-        returned = Counter(self.returned)
-        states = [*self.ended.states]
-        for index, attempt in enumerate(self.ended):
-            # A rollback may be reported twice. It names the attempt with its old state, so it matches only once.
-            if attempt in refunds:
-                states[index] = Ending.COMPENSATED
-                returned.update(refunds[attempt])
-        ended = EndedAttempts([*self.ended.places], [*self.ended.numbers], states)
-        return self.model_copy(update={"ended": ended, "returned": dict(returned)})
-
-    def resumed(self, *, retry: bool) -> Self:
-        """The state to start the swarm with again; with ``retry`` its failed lines are tried again."""
-        failures = self.failures() if retry else []
-        return self.model_copy(
-            update={
-                "paused": "",
-                "stopped": False,
-                "cancelled": False,
-                "failed": 0,
-                "streak": Streak(),
-                # A line may have ended its wait while no swarm ran to receive its signal.
-                "pending": {},
-                # If the swarm was cancelled during a retry, a failed line may be in ``again`` already.
-                "again": tuple(dict.fromkeys((*self.again, *failures))),
-            }
+        known_numbers = self.ended.last_numbers()
+        new = {each.place for each in attempts if each.attempt > known_numbers.get(each.place, 0)}
+        running = {place: saga for place, saga in self.running.items() if place not in new}
+        changes = {"ended": self.ended.updated(attempts), "running": running, "money": self.money.plus(money)}
+        state = self.model_copy(update=changes)
+        # A line that is queued for another attempt must not get it if its last one now turns out to have an effect.
+        return state.with_queue(
+            [place for place in self.queue if place not in new and not state.may_have_effect(place)]
         )
+
+    def retrying(self, endings: Collection[Ending]) -> Self:
+        """The state with the lines queued that have one of these endings."""
+        again = [place for place, last in self.ended_lines().items() if last in endings and not last.placed]
+        return self.with_queue([*self.queue, *again])
+
+    def restarted(self, settings: SwarmSettings) -> Self:
+        """The state with which a new swarm continues the batch."""
+        fresh = {"generation": self.generation + 1, "paused": "", "failed": 0, "streak": Streak()}
+        return self.model_copy(update={**fresh, "settings": settings})
 
 
 class SwarmStatus(Frozen):
-    """The status of a swarm; ``states`` counts lines by how their last attempt ended."""
+    """The status of a batch.
 
-    batch: BatchRef
+    Attributes:
+        id: The batch's id.
+        lines: How many lines it has, without those that are withdrawn.
+        running: How many are running, with those that wait.
+        waits: What running lines wait for, by their sagas.
+        states: How many have each ending.
+        paused: Why no more lines are started; empty if they are, or if all have ended.
+        taken: The money that all attempts have charged.
+        returned: How much of it they have refunded.
+    """
+
+    id: str
+    lines: int
     running: int
-    pending: dict[str, LineWait] = Field(default={}, description="By saga, the running lines that wait for a provider.")
+    waits: dict[str, LineWait]
     states: dict[Ending, int]
-    attempts: int = Field(description="How many attempts have ended.")
     paused: str
-    stopped: bool
-    cancelled: bool
     taken: Amounts
     returned: Amounts
-    withdrawn: tuple[int, ...] = ()
-
-    @property
-    def lines(self) -> int:
-        """The number of lines, without those that a corrected file left out."""
-        return self.batch.lines - len(self.withdrawn)
 
     @property
     def ended(self) -> int:
         """The number of lines that have ended."""
         return sum(self.states.values())
 
+    @property
+    def cancelled(self) -> bool:
+        """Whether the batch was paused by a cancellation."""
+        return self.paused.startswith(CANCELLED)
 
-def status_of(state: SwarmState, *, running: int = 0) -> SwarmStatus:
-    """The status of a swarm, from its state."""
-    last = state.ended.last_states
-    states = Counter(last.values())
-    # A withdrawn line keeps its attempts in ``ended``, but no longer counts as a line of the batch.
-    states.subtract(last[place] for place in state.withdrawn if place in last)
+
+def status_of(state: SwarmState) -> SwarmStatus:
+    """The status of a batch, from its state."""
+    states = Counter(state.ended_lines().values())
+    lines = state.batch.lines - len(state.withdrawn)
+    running = set(state.running.values())
     return SwarmStatus(
-        batch=state.batch,
-        running=running,
-        pending=state.pending if running else {},
-        states={ending: lines for ending, lines in states.items() if lines > 0},
-        attempts=len(state.ended),
-        paused=state.paused,
-        stopped=state.stopped,
-        cancelled=state.cancelled,
-        taken=state.taken,
-        returned=state.returned,
-        withdrawn=state.withdrawn,
+        id=state.batch.id,
+        lines=lines,
+        running=len(running),
+        waits={saga: wait for saga, wait in state.waits.items() if saga in running},
+        states=states,
+        paused="" if states.total() == lines else state.paused,
+        taken=state.money.taken,
+        returned=state.money.returned,
     )

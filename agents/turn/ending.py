@@ -16,6 +16,8 @@ class Ending(StrEnum):
         COMPENSATED: It was rolled back, and every effect is known to be gone.
         NEEDS_ATTENTION: Effects may remain, and a person has to decide.
         OPEN: Its saga waits for the next message.
+        REVOKED: It committed, and was undone completely later. Only a line of a batch has this ending.
+        PARTLY_COMPENSATED: It was undone later, except for effects that stay. Only a line of a batch has this ending.
     """
 
     COMMITTED = "committed"
@@ -25,11 +27,19 @@ class Ending(StrEnum):
     COMPENSATED = "compensated"
     NEEDS_ATTENTION = "needs_attention"
     OPEN = "open"
+    REVOKED = "revoked"
+    PARTLY_COMPENSATED = "partly_compensated"
 
     @property
     def placed(self) -> bool:
         """Whether effects of the turn may remain, in which case it must not run again."""
-        return self not in {Ending.NO_EFFECT, Ending.COMPENSATED}
+        return self not in {Ending.NO_EFFECT, Ending.COMPENSATED, Ending.REVOKED}
+
+    @property
+    def saga_state(self) -> SagaState:
+        """The state of a saga with this ending."""
+        renamed = {Ending.NO_EFFECT: SagaState.COMMITTED, Ending.REVOKED: SagaState.COMPENSATED}
+        return renamed.get(self) or SagaState(self)
 
 
 def ending_of(state: SagaState, *, no_effect: bool) -> Ending:
@@ -43,5 +53,7 @@ def ending_of(state: SagaState, *, no_effect: bool) -> Ending:
             return Ending.COMPENSATED
         case SagaState.COMPENSATING:
             return Ending.COMPENSATING
+        case SagaState.PARTLY_COMPENSATED:
+            return Ending.PARTLY_COMPENSATED
         case _:
             return Ending.NEEDS_ATTENTION

@@ -1,9 +1,10 @@
 """A turn's start input and result, and the texts that describe a rollback to the user."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
+from operator import not_
 from typing import Annotated, NamedTuple
 
 from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
@@ -23,7 +24,7 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import (
-    PendingStep,
+    ApprovalRequest,
     PlanLine,
     SagaReport,
     SagaState,
@@ -43,7 +44,7 @@ TOOL_MISSING = "ToolMissing"
 """The type of the error for a graph that uses a tool which the worker does not serve."""
 
 LINE_WAITS = "countermand.line_waits"
-"""The signal by which a batch line tells its swarm that it begins or ends a wait for a provider."""
+"""The signal by which a batch line tells its swarm what it waits for; also the key of that wait in its memo."""
 
 _NO_ANSWER = "The model gave no answer."
 
@@ -86,6 +87,8 @@ class TurnInput(Frozen):
         session: The conversation's id; None for a line of a batch, and for a dry run.
         context: Refers to the stored messages of the conversation so far; None before its first turn.
         confirmed: Whether the user has confirmed the request in advance.
+        configurable: Values for the graph's ``config["configurable"]``.
+        context_values: Values for the fields of the graph's runtime context.
         session_state: What the policy remembers of earlier turns.
         said: How many messages the conversation has had, including those that were dropped.
         relay: Set with ``keep_open``, where the turn and its saga are two workflows.
@@ -103,6 +106,8 @@ class TurnInput(Frozen):
     context: ContextRef | None = None
     confirmed: bool = False
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
+    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    context_values: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
     session_state: SessionState = SessionState()
     thread: InThread = ThreadState()
     said: int = Field(default=0, exclude_if=lambda said: not said)
@@ -273,55 +278,49 @@ def describe_later_outcome(report: SagaReport) -> str:
     return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
 
 
-# A batch line signals its swarm while it waits for a provider, so that another line can use its concurrency slot.
+# A batch line signals its swarm while it waits, so that another line can use its concurrency slot.
 
 
 class LineWait(Frozen):
-    """The message and the deadline of the pending step that a batch line waits for."""
+    """What a batch line waits for, such as an approval, a provider or its model, and until when."""
 
     message: str
     deadline: datetime
+    is_approval: bool = Field(default=False, exclude_if=not_)
 
 
-def report_waits(saga: Executor) -> None:
-    """Start a task that reports a saga's pending steps to the swarm that started it, if there is one."""
-    if _swarm_id() is not None:
-        asyncio.create_task(_report(saga))  # noqa: RUF006 - a workflow keeps its tasks
+def wait_of(saga: Executor, approvals: Sequence[ApprovalRequest]) -> LineWait | None:
+    """The first approval or pending step that a saga waits for; None if there is none."""
+    if saga.stopping:
+        return None
+    if approvals:
+        return LineWait(message=f"an approval of {approvals[0].tool}", deadline=approvals[0].expires, is_approval=True)
+    if not saga.pending:
+        return None
+    step = saga.pending[0]
+    message = f"the provider of {step.tool}" if step.is_recovery or not step.message else step.message
+    return LineWait(message=truncated(message, 200), deadline=step.deadline)
 
 
-async def _report(saga: Executor) -> None:
-    """Signal the beginning and the end of each wait. Of several pending steps, one is reported at a time."""
-    while True:
-        # A saga that is ``stopping`` is about to roll back, and no longer waits for its pending steps.
-        await workflow.wait_condition(lambda: bool(saga.pending) and not saga.stopping)
-        # The step may have ended before this task got to run.
-        if saga.pending:
-            await _report_step(saga, saga.pending[0])
-
-
-async def _report_step(saga: Executor, step: PendingStep) -> None:
-    message = f"the provider of {step.tool}" if step.is_recovery else step.message or step.tool
-    async with reporting_wait(saga, LineWait(message=truncated(message, 200), deadline=step.deadline)):
-        await workflow.wait_condition(lambda: all(other.key != step.key for other in saga.pending))
-
-
-@asynccontextmanager
-async def reporting_wait(saga: Executor, wait: LineWait) -> AsyncGenerator[None]:
-    """Show a saga's line as waiting while the body runs, if a swarm has started the saga."""
-    await _send(saga.id, wait)
-    yield
-    await _send(saga.id, None)
-
-
-async def _send(saga_id: str, wait: LineWait | None) -> None:
-    swarm_id = _swarm_id()
-    if swarm_id is None:
-        return
-    # The swarm may have been terminated.
-    with suppress(FailureError):
-        await workflow.get_external_workflow_handle(swarm_id).signal(LINE_WAITS, args=[saga_id, wait])
-
-
-def _swarm_id() -> str | None:
+def report_waits(current_wait: Callable[[], LineWait | None]) -> None:
+    """Start a task that reports each change of a saga's wait to the swarm that started it, if there is one."""
     parent = workflow.info().parent
-    return parent.workflow_id if parent is not None and parent.workflow_id.startswith(SWARM) else None
+    if parent is not None and parent.workflow_id.startswith(SWARM):
+        asyncio.create_task(_report_waits(parent.workflow_id, current_wait))  # noqa: RUF006 - a workflow keeps its tasks
+
+
+async def _report_waits(swarm_id: str, current_wait: Callable[[], LineWait | None]) -> None:
+    reported: LineWait | None = None
+
+    def has_changed() -> bool:
+        return current_wait() != reported
+
+    while True:
+        await workflow.wait_condition(has_changed)
+        reported = current_wait()
+        # A client reads the memo without a worker, and while no swarm runs.
+        workflow.upsert_memo({LINE_WAITS: reported})
+        # The batch may be paused.
+        with suppress(FailureError):
+            swarm = workflow.get_external_workflow_handle(swarm_id)
+            await swarm.signal(LINE_WAITS, args=[workflow.info().workflow_id, reported])

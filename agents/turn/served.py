@@ -24,6 +24,7 @@ class ServedGraph(Frozen):
         keep_open: How long uncommitted effects wait for the next message. By default they end with their turn.
         tools: Those of its tools that the workers have to serve.
         takes_model: Whether a turn can choose its model, because its context is a ``TurnContext``.
+        context_fields: The fields of its runtime context that a line of a batch can set.
     """
 
     name: str = Field(pattern=ID_PATTERN)
@@ -36,11 +37,12 @@ class ServedGraph(Frozen):
     keep_open: timedelta | None = Field(default=None, exclude_if=not_)
     tools: tuple[str, ...] = ()
     takes_model: bool = False
+    context_fields: tuple[str, ...] = Field(default=(), exclude_if=not_)
 
     @property
     def authority(self) -> object:
         """The settings that can't change during a conversation, so that reusing its id can't bypass a policy."""
-        return self.model_dump(exclude={"lease", "tools"})
+        return self.model_dump(exclude={"lease", "tools", "context_fields"})
 
 
 def queue_of_runs(task_queue: str, graph: str) -> str:

@@ -42,7 +42,7 @@ from countermand.agents.turn.messages import (
     TurnResult,
     describe_rollback,
     report_waits,
-    reporting_wait,
+    wait_of,
 )
 from countermand.agents.turn.served import queue_of_runs
 from countermand.saga.driven.messages import (
@@ -60,7 +60,7 @@ from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import if_found, initial_state
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
-from countermand.saga.model.ids import HELD
+from countermand.saga.model.ids import HELD, REQUEST
 from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
@@ -217,12 +217,13 @@ class GraphTurn(ApplicationSaga):
         self._requests = 0
         self._held_since: datetime | None = None
         self._outage: _ModelOutage | None = None
+        self._model_wait: LineWait | None = None
         self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else _LINE_LOST_AFTER
 
     @workflow.run
     @override
     async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
-        report_waits(self._saga)
+        report_waits(self._current_wait)
         # This returns once the saga has committed or rolled back. It calls ``_wait_for_end``, which runs the turns.
         await self._keep_open()
         if self._running is not None:
@@ -361,8 +362,12 @@ class GraphTurn(ApplicationSaga):
         outage = self._outage
         pause = retry_after or backoff(outage.retries, timeout)
         outage.retries += 1
-        async with reporting_wait(self._saga, LineWait(message="the model", deadline=outage.deadline)):
-            await wait_until(self._is_over, within=min(pause, outage.deadline - workflow.now()), summary="the model")
+        self._model_wait = LineWait(message="the model", deadline=outage.deadline)
+        await wait_until(self._is_over, within=min(pause, outage.deadline - workflow.now()), summary="the model")
+        self._model_wait = None
+
+    def _current_wait(self) -> LineWait | None:
+        return self._model_wait or wait_of(self._saga, self._guard.approvals.pending)
 
     def _waits_for_model(self) -> bool:
         """Whether an outage of the model in the next run would be waited for."""
@@ -526,8 +531,13 @@ def _as_review(decision: ClosedApproval) -> JsonObject:
     return {"type": "reject", "message": decision.reason}
 
 
-async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
-    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+async def start_saga(
+    turn: TurnInput, saga_id: str, *, request: str = ""
+) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id.
+
+    ``request`` is a digest of what was asked, which the saga's record keeps.
+    """
     return await workflow.start_child_workflow(
         GraphTurn.run,
         turn,
@@ -537,6 +547,7 @@ async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
         search_attributes=initial_state(saga_id, turn.options, turn.principal),
+        memo={REQUEST: request} if request else None,
     )
 
 

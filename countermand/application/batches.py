@@ -11,16 +11,17 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
-from countermand.agents.swarm.lines import Line, load_lines
-from countermand.agents.swarm.report import LineReport, handle_of, read_failures, read_line
-from countermand.agents.swarm.state import SwarmState, SwarmStatus
+from countermand.agents.swarm.batch_file import BatchInvalid, LineTemplates, read_batch
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.report import LineReport, read_failures, read_line
+from countermand.agents.swarm.snapshot import BatchSnapshot, read_snapshot
+from countermand.agents.swarm.state import status_of
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 
-def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset) -> Sequence[Line]:
+def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset, templates: LineTemplates) -> Sequence[Line]:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
 
     The application's ``toolset`` may define the fields that a line has.
@@ -36,41 +37,35 @@ def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset) -> Se
         name = "lines"
         content = "\n".join(map(json.dumps, records)).encode()
 
-    batch = read_batch(io.BytesIO(content), toolset, name=name)
+    batch = read_batch(io.BytesIO(content), toolset, name=name, templates=templates)
     if batch.bad:
         first = batch.bad[0]
         raise BatchInvalid(f"{name}:{first.number}: {first.field}: {first.reason}; nothing was started")
     return batch.lines
 
 
-async def run_to_end(client: Client, lines: Sequence[Line], start: SwarmState, task_queue: str) -> list[LineReport]:
-    """Run or resume a batch; returns the last attempt at each of these lines. Raises ``SwarmConflict``."""
-    batch_id = start.batch.id
-    await swarms.start(client, batch_id, lines, start, task_queue=swarms.queue_of_swarms(task_queue))
-    async for status, _ in swarms.watch(client, batch_id):
-        # A batch has ``stopped`` if it has paused itself after too many failures. Once its running lines have ended,
-        # it waits for a person, so waiting for its result could take forever.
-        is_paused = status.stopped and not status.running and status.ended < status.lines
-        if is_paused:
-            raise swarms.SwarmConflict(await _why_paused(client, status))
+async def wait_for_results(client: Client, batch_id: str, lines: Sequence[Line]) -> list[LineReport]:
+    """Wait for a batch, and return the last attempt at each of these lines. Raises ``SwarmConflict`` if it pauses."""
+    async for _ in swarms.watch(client, batch_id):
+        continue
+    batch = await read_snapshot(client, batch_id)
+    if batch.state.queue or batch.state.running:
+        raise swarms.SwarmConflict(await _why_paused(client, batch))
 
-    end = await handle_of(client, batch_id).result()
-    if end.waiting:
-        # The swarm has ended with lines that are left to run, which only a cancellation causes.
-        raise swarms.SwarmConflict(f"batch {batch_id!r} was cancelled: see 'countermand swarm report {batch_id}'")
+    last_attempts = {batch.lines[attempt.place].id: attempt for attempt in batch.state.ended}
 
-    # An attempt names its line by its place in the stored batch. A later attempt at a line replaces an earlier one.
-    stored = await load_lines(client, end.batch)
-    last_attempts = {stored[attempt.place].id: attempt for attempt in end.ended}
-    return await bounded_gather(lambda line: read_line(client, batch_id, line, last_attempts[line.id]), lines)
+    async def read(line: Line) -> LineReport:
+        attempt = last_attempts[line.id]
+        return await read_line(client, batch.saga_of(attempt), line, attempt.state)
+
+    return await bounded_gather(read, lines)
 
 
-async def _why_paused(client: Client, status: SwarmStatus) -> str:
-    batch_id = status.batch.id
-    failures = await read_failures(client, batch_id)
-    example = f" ({failures[0].message})" if failures else ""
-    return (
-        f"the batch has paused after {status.ended} of {status.lines} lines, because {status.paused}{example}. "
-        f"Repair the cause, and run 'countermand swarm resume {batch_id} --retry-failed'. To run only the remaining "
-        "lines, repeat this call with its idempotency_key"
-    )
+async def _why_paused(client: Client, batch: BatchSnapshot) -> str:
+    status = status_of(batch.state)
+    paused = f"the batch has paused after {status.ended} of {status.lines} lines: {status.paused}"
+    rest = "To run the remaining lines, repeat this call with its idempotency_key"
+    if failures := await read_failures(client, batch):
+        retry = f"Repair the cause, and run 'countermand swarm resume {status.id} --retry-failed'"
+        return f"{paused} ({failures[0].message}). {retry}. {rest}"
+    return f"{paused}. {rest}"

@@ -5,7 +5,7 @@
 
 import asyncio
 import uuid
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -481,7 +481,12 @@ class Countermand:
         model: str | None = None,
         concurrency: int = 32,
         stop_after_failures: int | None = None,
+        retry_failed: bool = False,
+        retry_revoked: bool = False,
         principal: Principal = ANONYMOUS,
+        user: str | None = None,
+        configurable: Mapping[str, str] | None = None,
+        context: Mapping[str, str] | None = None,
     ) -> "list[LineReport]":
         """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
 
@@ -493,7 +498,12 @@ class Countermand:
             concurrency: How many sagas run at once.
             stop_after_failures: Pause after this many failed lines. By default the batch pauses when as many lines in
                 a row as run at once, and at least five, have failed for one reason.
+            retry_failed: In a repeated call, run the lines again that were rolled back or had no effect.
+            retry_revoked: In a repeated call, run the lines again that were revoked.
             principal: On whose behalf they run.
+            user: Gives each line a user of its own. This is a template that names fields, as in ``"{customer}"``.
+            configurable: Such templates for the values of each line's ``config["configurable"]``.
+            context: Such templates for the fields of each line's runtime context.
 
         Raises:
             CountermandError: A line is invalid, so that none was run; or the batch was cancelled, or has paused.
@@ -505,21 +515,22 @@ class Countermand:
             for line in sagas.run_batch(["A flight to Oslo"], graph=served, idempotency_key="monday"):
                 print(line.number, line.ending, line.text)
         """
-        from countermand.agents.swarm.client import batch_of_request
-        from countermand.agents.swarm.lines import split_into_pages
-        from countermand.agents.swarm.state import StopAfter, SwarmState
-        from countermand.application.batches import read_lines, run_to_end
+        from countermand.agents.swarm import client as swarms
+        from countermand.agents.swarm.batch_file import LineTemplates
+        from countermand.agents.swarm.state import StopAfter, SwarmSettings, endings_to_retry
+        from countermand.application.batches import read_lines, wait_for_results
         from countermand.runtime.client import options_of
 
         served, chosen_model = self._graph_and_model(graph, model)
-        checked = read_lines(lines, self.tools)
+        templates = LineTemplates(user=user, configurable=configurable or {}, context=context or {})
+        templates.check_for(served)
+        checked = read_lines(lines, self.tools, templates)
         if not served.takes_model and any(line.model for line in checked):
             raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
-        batch_id = await batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
-        state = SwarmState(
-            batch=split_into_pages(batch_id, checked).ref,
+        batch_id = await swarms.batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
+        settings = SwarmSettings(
             graph=served,
             model=chosen_model,
             principal=principal,
@@ -527,7 +538,10 @@ class Countermand:
             concurrency=concurrency,
             stop_after=None if stop_after_failures is None else StopAfter(lines=stop_after_failures),
         )
-        return await run_to_end(client, checked, state, self.task_queue)
+        retry = endings_to_retry(failed=retry_failed, revoked=retry_revoked)
+        queue = swarms.queue_of_swarms(self.task_queue)
+        await swarms.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
+        return await wait_for_results(client, batch_id, checked)
 
     async def arevoke(
         self, saga_id: str, *, by: str, reason: str, scope: Principal = ANONYMOUS, despite_conflicts: bool = False

@@ -18,7 +18,7 @@ from countermand.agents.conversation.turns import ContextActivities, SessionTurn
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
 from countermand.agents.serving.host import GraphHost
-from countermand.agents.swarm.lines import read_end, read_page
+from countermand.agents.swarm.lines import read_page
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.messages import result_of_turn
 from countermand.agents.turn.relay import RelayedTurn
@@ -176,7 +176,6 @@ class CountermandPlugin(SimplePlugin):
                 count_in_day,
                 result_of_turn,
                 read_page,
-                read_end,
                 sweep_activity,
                 choose_sagas,
                 read_preview,

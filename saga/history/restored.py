@@ -90,8 +90,13 @@ async def was_held(client: Client, saga_id: str, run_id: str | None = None) -> b
 
 async def was_stopped(client: Client, run: WorkflowExecution | None) -> bool:
     """Whether a restore has terminated a run."""
-    if run is None or run.status is not WorkflowExecutionStatus.TERMINATED:
-        return False
+    return run is not None and await termination_reason(client, run) == STOPPED
+
+
+async def termination_reason(client: Client, run: WorkflowExecution) -> str | None:
+    """Why a run was terminated; None if it was not."""
+    if run.status is not WorkflowExecutionStatus.TERMINATED:
+        return None
     handle = client.get_workflow_handle(run.id, run_id=run.run_id)
     last = await anext(handle.fetch_history_events(event_filter_type=WorkflowHistoryEventFilterType.CLOSE_EVENT))
-    return last.workflow_execution_terminated_event_attributes.reason == STOPPED
+    return last.workflow_execution_terminated_event_attributes.reason

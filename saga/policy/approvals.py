@@ -7,10 +7,11 @@ other arguments. The first decision is final.
 """
 
 import asyncio
-from collections.abc import Callable
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import Field
 from temporalio import workflow
@@ -21,7 +22,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import bounded_gather, if_found, owner_query
+from countermand.saga.history.requests import bounded_gather, if_found, owner_query, quoted
 from countermand.saga.model.accounts import may_be_same_person
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.in_workflow import wait_until
@@ -275,28 +276,68 @@ def _why_too_late(closed: ClosedApproval | None) -> str | None:
     return f"{closed.id}: too late, it was {closed.answer} at {closed.at.isoformat(timespec='seconds')}"
 
 
+class PendingApprovals(NamedTuple):
+    """Open requests, newest saga first; and the sagas that may have some too, but for which no worker answers."""
+
+    requests: list[ApprovalRequest]
+    unanswered: list[str]
+
+
 async def pending_approvals(
-    client: Client, *, owner: Principal | None = None, limit: int = 200
-) -> list[ApprovalRequest]:
-    """The open requests of all running sagas, or an owner's, newest saga first. Skips sagas that don't answer."""
+    client: Client, *, owner: Principal | None = None, batch: str | None = None, limit: int = 200
+) -> PendingApprovals:
+    """Ask the running sagas, or those of an owner or a batch, for their open requests. ``limit`` counts sagas."""
     # A served turn that is a dry run publishes no SagaState. It may still ask a person to extend its model budget.
     query = "(SagaState = 'open' OR WorkflowType = 'GraphTurn') AND ExecutionStatus = 'Running'"
     if owner:
         query += f" AND {owner_query(owner)}"
+    if batch:
+        query += f" AND WorkflowId STARTS_WITH {quoted(f'{batch}/')}"
     running = [execution async for execution in client.list_workflows(query)]
 
-    saga_ids = [
-        saga.id
-        for position, saga in enumerate(running)
-        if position < _NEWEST_ALWAYS_QUERIED or _HAS_ASKED in saga.raw_info.memo.fields
-    ]
-    reports = await bounded_gather(lambda saga_id: _query_approvals(client, saga_id), saga_ids[:limit])
+    have_asked = {saga.id for saga in running if _HAS_ASKED in saga.raw_info.memo.fields}
+    newest = {saga.id for saga in running[:_NEWEST_ALWAYS_QUERIED]}
+    saga_ids = [saga.id for saga in running if saga.id in have_asked or saga.id in newest][:limit]
+    found = PendingApprovals([], [])
 
-    requests: list[ApprovalRequest] = []
-    for report in reports:
-        if report is not None:
-            requests += report.pending
-    return requests
+    async def ask(saga_id: str) -> ApprovalsReport | None:
+        # A batch's sagas share their workers. Without one, each query would wait for its timeout.
+        is_hopeless = bool(batch and found.unanswered)
+        report = None if is_hopeless else await _query_approvals(client, saga_id)
+        if report is None and saga_id in have_asked:
+            found.unanswered.append(saga_id)
+        return report
+
+    for report in await bounded_gather(ask, saga_ids):
+        found.requests.extend(report.pending if report else ())
+    return found
+
+
+def review_digest(requests: Sequence[ApprovalRequest]) -> str:
+    """Identify a list of requests, so that one decision can cover exactly the calls that a person has seen."""
+    return [*_review_digests(requests)][-1][1]
+
+
+def reviewed_among(requests: Sequence[ApprovalRequest], reviewed: str) -> list[ApprovalRequest]:
+    """Return the requests that had a ``review_digest``, without those that have been made since.
+
+    Raises:
+        NotApprovable: One of them has been closed or changed.
+    """
+    oldest_first: list[ApprovalRequest] = []
+    for request, digest_so_far in _review_digests(requests):
+        oldest_first.append(request)
+        if digest_so_far == reviewed:
+            return oldest_first
+    raise NotApprovable("the calls that were shown are no longer all waiting, so nothing was decided: list them again")
+
+
+def _review_digests(requests: Sequence[ApprovalRequest]) -> Iterator[tuple[ApprovalRequest, str]]:
+    """Yield the requests by their expiry, each with the digest of all so far. A later request expires later."""
+    so_far = hashlib.sha256()
+    for request in sorted(requests, key=lambda request: (request.expires, request.id)):
+        so_far.update(f"{request.id} {request.digest}\n".encode())
+        yield request, so_far.hexdigest()[:24]
 
 
 async def decide_approval(

@@ -225,6 +225,15 @@ class Records(ClosedSagas):
             return []
         return await self._lines(client, owned)
 
+    async def states_in_batch(self, batch_id: str) -> dict[str, SagaState]:
+        """Return the state of each saga of a batch, by its id. Use ``find`` to verify a state before acting on it."""
+        # "0" is the character that follows "/". Unlike LIKE, a range uses the index.
+        is_in_batch = (RecordRow.saga > f"{batch_id}/") & (RecordRow.saga < f"{batch_id}0")
+        query = select(RecordRow.saga, RecordRow.state).where(is_in_batch, RecordRow.decided >= self._expiry_cutoff())
+        await self.check_current()
+        rows = await self._rows(query.order_by(RecordRow.started))
+        return {saga_id: SagaState(state) for saga_id, state in rows}
+
     async def counts(self, scope: Principal) -> list[Count]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
         rows = await self._rows(statements.counted(scope))

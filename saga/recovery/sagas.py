@@ -304,8 +304,13 @@ async def _from_record(client: Client, saga_id: str) -> SagaDetail:
     if closed is None:
         unknown = f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas"
         raise SagaNotFound(await why_gone(client, saga_id) or unknown)
+    return detail_of(closed)
+
+
+def detail_of(closed: ClosedSaga) -> SagaDetail:
+    """A saga as its record has it."""
     return SagaDetail(
-        id=saga_id,
+        id=closed.id,
         state=closed.state,
         running=False,
         cause=closed.cause,

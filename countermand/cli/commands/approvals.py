@@ -1,37 +1,97 @@
 """``countermand approvals``: list tool calls that wait for approval, and decide about them."""
 
 import getpass
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated
 
 from cyclopts import App, Parameter
 from rich.table import Table
+from temporalio.client import Client
 
+from countermand.agents.swarm.state import MAX_CONCURRENCY, MAX_WAITING
 from countermand.cli.options.sagas import By, checked_id, temporal_client
-from countermand.cli.terminal.console import COMMITTED, ERROR, Json, print_json, stdout
+from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.runtime.client import load_approver
-from countermand.saga.policy.approvals import ApprovalStatus, decide_approval, pending_approvals
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.wording import counted
+from countermand.saga.policy.approvals import (
+    ApprovalStatus,
+    NotApprovable,
+    PendingApprovals,
+    decide_approval,
+    pending_approvals,
+    review_digest,
+    reviewed_among,
+)
 from countermand.settings import Settings
 
 approvals = App(name="approvals")
-Id = Annotated[str, Parameter(help="The approval's id, as shown by 'approvals list'.")]
-Reason = Annotated[
-    str, Parameter(help="The agent sees the reason for a refusal. A graph's interrupt() returns that of a grant.")
-]
-Digest = Annotated[str | None, Parameter(help="Decide only if the call's arguments have this digest.")]
+Id = Annotated[str | None, Parameter(help="The approval's id, as shown by 'approvals list'.")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class DecisionOptions:
+    """The options that ``grant`` and ``refuse`` share."""
+
+    batch: Annotated[
+        str | None, Parameter(help="Decide the calls that 'approvals list --batch' has shown. Needs its --digest.")
+    ] = None
+    digest: Annotated[
+        str | None, Parameter(help="Decide only if the call, or the batch's calls, have this digest.")
+    ] = None
+    by: By = None
+    reason: Annotated[
+        str, Parameter(help="The agent sees the reason for a refusal. A graph's interrupt() returns that of a grant.")
+    ] = ""
 
 
 @approvals.command(name="list")
-async def list_(*, json_output: Json = False) -> int:
-    """List the calls that wait for approval.
+async def list_(
+    *,
+    batch: Annotated[str | None, Parameter(help="Only those of this batch, to decide them together.")] = None,
+    json_output: Json = False,
+) -> int:
+    """List the calls that wait for approval. Exits with 1 if the list may be incomplete, because a worker is missing.
 
-    Example: countermand approvals list --json
+    Example: countermand approvals list --batch monday
     """
     async with temporal_client() as client:
-        waiting = await pending_approvals(client)
+        pending = await _pending_in(client, batch) if batch else await pending_approvals(client)
+    waiting = pending.requests
     if json_output:
         print_json([request.model_dump(mode="json") for request in waiting])
-        return COMMITTED
+    elif waiting:
+        stdout().print(_table_of(waiting))
+    elif not pending.unanswered:
+        stdout().print("No call is waiting for approval.")
+
+    _check_complete(pending)
+    if batch and waiting:
+        command = f"countermand approvals grant --batch {batch} --digest {review_digest(waiting)}"
+        stderr().print(f"To grant exactly these calls (or else 'refuse'): {command}", soft_wrap=True)
+    return COMMITTED
+
+
+async def _pending_in(client: Client, batch: str) -> PendingApprovals:
+    return await pending_approvals(client, batch=checked_id("--batch", batch), limit=MAX_CONCURRENCY + MAX_WAITING)
+
+
+def _check_complete(pending: PendingApprovals) -> None:
+    if pending.unanswered:
+        raise CommandError(
+            f"{counted(len(pending.unanswered), 'saga')} such as {pending.unanswered[0]} may wait for an approval, but "
+            "no worker answers: start your application, or 'countermand worker app:agent'"
+        )
+
+
+def _table_of(waiting: Sequence[ApprovalRequest]) -> Table:
     table = Table("approval", "agent", "call", "cost", "undo", "rule", "expires")
+    for column in table.columns:
+        # A person must see all of what they approve.
+        column.overflow = "fold"
     for request in waiting:
         table.add_row(
             request.id,
@@ -42,50 +102,61 @@ async def list_(*, json_output: Json = False) -> int:
             "\n".join([request.rule, *request.origins]),
             request.expires.isoformat(timespec="seconds"),
         )
-    stdout().print(table if waiting else "No call is waiting for approval.")
-    return COMMITTED
+    return table
 
 
 @approvals.command
 async def grant(
-    approval: Id, /, *, by: By = None, reason: Reason = "", digest: Digest = None, json_output: Json = False
+    approval: Id = None, /, *, options: DecisionOptions = DecisionOptions(), json_output: Json = False
 ) -> int:
-    """Approve a waiting call.
+    """Approve a waiting call, or those of a batch.
 
     Example: countermand approvals grant chat-1a2b3c4d/t2:3
     """
-    return await _decide(approval, ApprovalStatus.GRANTED, by=by, reason=reason, digest=digest, json_output=json_output)
+    return await _decide(approval, ApprovalStatus.GRANTED, options, as_json=json_output)
 
 
 @approvals.command
 async def refuse(
-    approval: Id, /, *, by: By = None, reason: Reason = "", digest: Digest = None, json_output: Json = False
+    approval: Id = None, /, *, options: DecisionOptions = DecisionOptions(), json_output: Json = False
 ) -> int:
-    """Refuse a waiting call.
+    """Refuse a waiting call, or those of a batch.
 
     Example: countermand approvals refuse chat-1a2b3c4d/t2:3 --reason "too expensive"
     """
-    return await _decide(approval, ApprovalStatus.REFUSED, by=by, reason=reason, digest=digest, json_output=json_output)
+    return await _decide(approval, ApprovalStatus.REFUSED, options, as_json=json_output)
 
 
-async def _decide(
-    approval: str, wanted: ApprovalStatus, *, by: str | None, reason: str, digest: str | None, json_output: bool
-) -> int:
-    """Send a decision, and show the decision that holds. Fails if an earlier, different decision has come first."""
-    who = checked_id("--by", by or getpass.getuser())
+async def _decide(approval: str | None, wanted: ApprovalStatus, options: DecisionOptions, *, as_json: bool) -> int:
+    """Send decisions, and show those that hold. Fails if an earlier, different decision has come first."""
+    if bool(approval) == bool(options.batch) or (options.batch and not options.digest):
+        raise CommandError("name an approval, or pass --batch with the --digest of 'approvals list --batch'", USAGE)
+    who = checked_id("--by", options.by or getpass.getuser())
     signer = load_approver(Settings())
-    async with temporal_client() as client:
+
+    async def decide(approval_id: str, digest: str | None) -> bool:
+        granted = wanted is ApprovalStatus.GRANTED
         decision = await decide_approval(
-            client,
-            approval,
-            granted=wanted is ApprovalStatus.GRANTED,
-            by=who,
-            reason=reason,
-            digest=digest,
-            signer=signer,
+            client, approval_id, granted=granted, by=who, reason=options.reason, digest=digest, signer=signer
         )
-    if json_output:
-        print_json(decision.model_dump(mode="json"))
-    else:
-        stdout().print(f"{approval}: {decision.answer} by {decision.by}, {decision.at.isoformat(timespec='seconds')}")
-    return COMMITTED if decision.answer is wanted else ERROR
+        if as_json:
+            print_json(decision.model_dump(mode="json"))
+        else:
+            time = decision.at.isoformat(timespec="seconds")
+            stdout().print(f"{approval_id}: {decision.answer} by {decision.by}, {time}", soft_wrap=True)
+        return decision.answer is wanted
+
+    async def decide_one_of_many(request: ApprovalRequest) -> bool:
+        try:
+            return await decide(request.id, request.digest)
+        except NotApprovable as error:
+            stderr().print(str(error), style="red", soft_wrap=True)
+            return False
+
+    async with temporal_client() as client:
+        if approval:
+            return COMMITTED if await decide(approval, options.digest) else ERROR
+        pending = await _pending_in(client, options.batch or "")
+        _check_complete(pending)
+        reviewed = reviewed_among(pending.requests, options.digest or "")
+        return COMMITTED if all(await bounded_gather(decide_one_of_many, reviewed)) else ERROR

@@ -132,7 +132,7 @@ class Responder:
                 problem = f"the graph {self.graph.name} has its own models: remove the field 'model'"
                 raise CommandError(f"{source}: {problem}", USAGE)
             checked[line.model] = self._check_model(line.model, source)
-        return tuple(line.model_copy(update={"model": checked.get(line.model)}) for line in lines)
+        return tuple(line.model_copy(update={"model": checked[line.model]}) if line.model else line for line in lines)
 
     def _check_model(self, name: str, source: str) -> str:
         return check_model(name, self.tools, self.settings, source=source)

@@ -60,6 +60,7 @@ _CODES = {
     "no_effect": NO_EFFECT,
     "compensating": COMPENSATING,
     "compensated": COMPENSATED,
+    "revoked": COMPENSATED,
     "partly_compensated": PARTLY_COMPENSATED,
     "needs_attention": NEEDS_ATTENTION,
 }

@@ -9,6 +9,7 @@ from typing_extensions import override
 from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.state import FAILED
 from countermand.agents.turn.served import ServedGraph
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.extensions import Simulator
@@ -188,8 +189,7 @@ async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
         case "resume" | "retry":
             # A batch keeps the policy that it began with, which may be more lenient than the server's is now.
             await uploads.check_policy(call, batch)
-            queue = swarms.queue_of_swarms(call.site.template.task_queue)
-            await swarms.resume(client, batch, retry=control.action == "retry", task_queue=queue)
+            await swarms.resume(client, batch, retry=FAILED if control.action == "retry" else ())
     return {}
 
 

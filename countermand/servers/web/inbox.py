@@ -44,7 +44,8 @@ async def approvals(client: Client, scope: Principal, table: Table) -> None:
         subjects: JsonValue = [as_json(subject) for subject in await subjects_of(client, saga_id, request.args)]
         return {**as_json(request), "saga": saga_id, "by": owner.user if owner else None, "subjects": subjects}
 
-    table.put("approvals", await bounded_gather(describe, await pending_approvals(client, owner=scope)))
+    pending = await pending_approvals(client, owner=scope)
+    table.put("approvals", await bounded_gather(describe, pending.requests))
 
 
 async def residuals(client: Client, scope: Principal, table: Table) -> None:

@@ -7,12 +7,11 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowExecutionStatus
-from temporalio.service import RPCError
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import load_lines, saga_id
-from countermand.agents.swarm.report import SwarmUnresponsive, read_report, read_swarm
-from countermand.agents.swarm.state import SwarmStatus, status_of
+from countermand.agents.swarm.report import read_failures
+from countermand.agents.swarm.snapshot import NoSuchSwarm, read_snapshot
+from countermand.agents.swarm.state import SwarmStatus
 from countermand.saga.history.requests import bounded_gather, owner_query
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.policy import in_major_units
@@ -38,15 +37,9 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 
     async def describe(batch: str) -> JsonObject | None:
         try:
-            # This misses the rollbacks that finished after their lines had ended. ``up_to_date`` finds those, but
-            # would take too long for every refresh of the list.
-            known = await read_swarm(client, batch)
-        except SwarmUnresponsive:
+            status = await swarms.status(client, batch)
+        except NoSuchSwarm:
             return None
-        if known is None:
-            return None
-        # A running swarm answers with its status. One that has completed has returned its whole state.
-        status = known if isinstance(known, SwarmStatus) else status_of(known)
         return {**_status(status), "live": running[batch]}
 
     described = await bounded_gather(describe, reversed(running))
@@ -56,16 +49,18 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 async def follow_batch(client: Client, batch: str, table: Table) -> None:
     """Keep publishing a swarm's ``status``, a ``line/<place>`` for each ended line, and ``failures`` at the end."""
     while True:
+        began = asyncio.get_running_loop().time()
         await _follow_until_stopped(client, batch, table)
-        # The batch has ended or paused; an operator may resume it.
-        await asyncio.sleep(2)
+        # The batch has ended or paused; an operator may resume or revoke it. A large one takes long to read.
+        duration = asyncio.get_running_loop().time() - began
+        await asyncio.sleep(min(2 + duration, 30))
 
 
 class _Sample(NamedTuple):
-    """How many attempts at a batch's lines had ended by a time of the event loop."""
+    """How many of a batch's lines had ended by a time of the event loop."""
 
     time: float
-    attempts: int
+    lines: int
 
 
 class _Rate:
@@ -74,9 +69,9 @@ class _Rate:
     def __init__(self) -> None:
         self._samples: deque[_Sample] = deque()
 
-    def per_minute(self, attempts: int) -> float:
-        """Note how many attempts have ended by now, and return how many end in a minute."""
-        newest = _Sample(asyncio.get_running_loop().time(), attempts)
+    def per_minute(self, lines: int) -> float:
+        """Note how many lines have ended by now, and return how many end in a minute."""
+        newest = _Sample(asyncio.get_running_loop().time(), lines)
         self._samples.append(newest)
         while newest.time - self._samples[0].time > RATE_WINDOW:
             self._samples.popleft()
@@ -85,45 +80,43 @@ class _Rate:
         seconds = newest.time - oldest.time
         if not seconds:
             return 0
-        return 60 * (newest.attempts - oldest.attempts) / seconds
+        return 60 * (newest.lines - oldest.lines) / seconds
 
 
 async def _follow_until_stopped(client: Client, batch: str, table: Table) -> None:
     """Publish a batch's progress until it ends or pauses, and then its failures."""
     rate = _Rate()
-    lines = None
+    stored = await read_snapshot(client, batch)
     async with aclosing(swarms.watch(client, batch)) as watched:
         async for status, ended in watched:
-            if lines is None:
-                lines = await load_lines(client, status.batch)
+            if any(attempt.place >= len(stored.lines) for attempt in ended):
+                # A corrected file has added lines.
+                stored = await read_snapshot(client, batch)
             for attempt in ended:
-                line = lines[attempt.place]
+                line = stored.lines[attempt.place]
                 row: JsonObject = {
                     "number": line.number,
                     "id": line.id,
                     "text": line.text,
                     "state": attempt.state,
                     "attempt": attempt.attempt,
-                    "saga": saga_id(batch, line, attempt.attempt),
+                    "saga": stored.saga_of(attempt),
                 }
                 table.put(f"line/{attempt.place}", row)
-            table.put("status", {**_status(status), "rate": round(rate.per_minute(status.attempts))})
+            table.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
 
-    try:
-        report = await read_report(client, batch)
-    except RPCError:
-        return  # The batch's lines are no longer stored.
-    table.put("failures", [as_json(failure) for failure in report.failures])
+    failures = await read_failures(client, await read_snapshot(client, batch))
+    table.put("failures", [as_json(failure) for failure in failures])
 
 
 def _status(status: SwarmStatus) -> JsonObject:
     states: JsonObject = {state.value: count for state, count in status.states.items()}
     return {
-        "id": status.batch.id,
+        "id": status.id,
         "lines": status.lines,
         "ended": status.ended,
         "running": status.running,
-        "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.pending.items()],
+        "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],
         "states": states,
         "paused": status.paused,
         "cancelled": status.cancelled,

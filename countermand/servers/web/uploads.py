@@ -15,9 +15,8 @@ from pydantic import Field, JsonValue
 
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
-from countermand.agents.swarm.lines import split_into_pages
-from countermand.agents.swarm.report import read_start_state
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.snapshot import read_start_state
+from countermand.agents.swarm.state import SwarmSettings
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
@@ -64,8 +63,7 @@ async def start(call: Call, upload: Upload) -> JsonValue:
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
 
-    state = SwarmState(
-        batch=split_into_pages(batch_id, batch.lines).ref,
+    settings = SwarmSettings(
         file=upload.name,
         model=chat.model,
         graph=chat.graph,
@@ -73,7 +71,7 @@ async def start(call: Call, upload: Upload) -> JsonValue:
         options=chat.options,
     )
     queue = swarms.queue_of_swarms(chat.task_queue)
-    started = await swarms.start(chat.client, batch_id, batch.lines, state, task_queue=queue)
+    started = await swarms.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
     return {"batch": batch_id, "started": started}
 
 
@@ -84,7 +82,7 @@ async def check_policy(call: Call, batch_id: str) -> None:
         SwarmConflict: The batch began under another policy.
     """
     began = await read_start_state(call.site.client, batch_id)
-    if began is not None and began.graph.policy != call.site.template.graph.policy:
+    if began is not None and began.settings.graph.policy != call.site.template.graph.policy:
         raise swarms.SwarmConflict(
             f"batch {batch_id!r} began under another policy: upload only the lines that are left, under another name"
         )

@@ -20,8 +20,8 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import Line, split_into_pages
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.state import SwarmSettings
 from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.client import load_approver
 from countermand.saga import PlannedSaga, workflow_saga
@@ -107,10 +107,8 @@ class EntryPoints:
         self.saga_id.set_result(f"{job.id}/line")
         lines = [Line(number=1, id="line", text="Go.")]
         model = self.model_of(*(calls(*group) for group in job.groups), BYE)
-        state = SwarmState(
-            batch=split_into_pages(job.id, lines)[0], model=model, graph=self._serve(job), principal=job.principal
-        )
-        await swarms.start(self.client, job.id, lines, state, task_queue=self.queue)
+        settings = SwarmSettings(model=model, graph=self._serve(job), principal=job.principal)
+        await swarms.start(self.client, job.id, lines, settings, task_queue=self.queue)
         await swarms.handle_of(self.client, job.id).result()
 
     async def plan(self, job: Job) -> None:

@@ -77,7 +77,7 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
 
     stopped = await commands.run("swarm", "run", "stopped.csv")
     assert (stopped.code, booked(tmp_path)) == (128 + signal.SIGINT, ["flight"])
-    assert "run this command again" in stopped.err
+    assert "is paused, and starts no more lines" in stopped.err
 
     (tmp_path / "more.csv").write_text("what;who\n" + "taxi;Ada\n" * 7)
     planned = await commands.run("swarm", "run", "more.csv", "--prompt", "{what}", "--dry-run", "--json")
@@ -161,7 +161,7 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
     commands = replace(commands, environment=commands.environment | variables)
 
     async def questions() -> list[str]:
-        pending = await pending_approvals(temporal_local)
+        pending = (await pending_approvals(temporal_local)).requests
         return [request.id for request in pending if request.id.startswith(queue)]
 
     async with started(commands, "worker", "--build-id", "v1") as (_, ready):

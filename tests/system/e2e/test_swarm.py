@@ -99,7 +99,7 @@ async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     assert (paused.code, json.loads(paused.out)["paused"]) == (0, "by an operator")
     cancelled = await commands.run("swarm", "cancel", batch, "--reason", "wrong prices")
     assert cancelled.code == 3
-    assert f"cancelled; resume with 'countermand swarm resume {batch}'" in cancelled.err
+    assert f"To continue: countermand swarm resume {batch}\n" in cancelled.err
     await driver.communicate()
     assert driver.returncode == 3
 

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
+from temporalio.service import RPCError
+
 from countermand import SagaState
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
+from countermand.agents.swarm.client import NoSuchSwarm
 from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
 from countermand.settings import Settings
@@ -89,7 +91,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
         async def ended() -> bool:
             try:
                 return (await swarms.status(client, disturbed)).ended >= share * count
-            except (NoSuchSwarm, SwarmUnresponsive):
+            except (NoSuchSwarm, RPCError):
                 return False
 
         await until(ended, within=timedelta(seconds=DEADLINE + count))

@@ -1,15 +1,13 @@
-"""``countermand swarm``: run a batch file, one saga per line.
-
-A *swarm* is the workflow that runs a batch. A line's *place* is its index in the batch, and each run of a line is an
-*attempt*. A corrected file can be run under the same batch id. A line that this file leaves out is then *withdrawn*.
-"""
+"""``countermand swarm``: run a batch file, one saga per line."""
 
 import asyncio
 import re
+import shlex
 import sys
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Literal
@@ -21,14 +19,32 @@ from temporalio.client import Client
 from countermand.agents.conversation.client import Chat
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
-from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
-from countermand.agents.swarm.lines import Line, load_lines, split_into_pages
-from countermand.agents.swarm.report import Failures, read_failures, read_line, read_report, read_start_state
-from countermand.agents.swarm.state import MAX_CONCURRENCY, EndedAttempt, StopAfter, SwarmState, SwarmStatus
+from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, LineTemplates, read_batch
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.report import read_failures, read_line, read_report
+from countermand.agents.swarm.snapshot import BatchSnapshot, NoSuchSwarm, read_snapshot, read_start_state
+from countermand.agents.swarm.state import (
+    MAX_CONCURRENCY,
+    EndedAttempt,
+    StopAfter,
+    SwarmSettings,
+    SwarmStatus,
+    endings_to_retry,
+    status_of,
+)
+from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
 from countermand.agents.turn.served import ServedGraph
 from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
-from countermand.cli.commands.swarm.report import SwarmProgress, as_csv, as_html, failure_line, status_line
+from countermand.cli.commands.swarm.report import (
+    MAX_REASONS,
+    SwarmProgress,
+    as_csv,
+    as_html,
+    failure_lines,
+    next_steps,
+    status_line,
+)
 from countermand.cli.options.graphs import (
     GraphChoice,
     Responder,
@@ -39,7 +55,7 @@ from countermand.cli.options.graphs import (
 from countermand.cli.options.sagas import checked_id, local_user, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
-    COMPENSATED,
+    OPEN,
     USAGE,
     CommandError,
     exit_code_of,
@@ -50,26 +66,94 @@ from countermand.cli.terminal.console import (
     stdout,
     worst,
 )
-from countermand.cli.terminal.interruption import read_input
+from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.runtime.client import options_of
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import counted
-from countermand.settings import Settings
 
 swarm = App(name="swarm")
 
 _MAX_IDS = 5
 """The number of ids in a question or an error."""
 
-_MAX_CAUSES = 3
-"""The number of causes in a summary; the report has all."""
+_CHECK_WORKER_EVERY = 2.0
+"""Seconds between two checks that a worker takes a batch's tasks."""
 
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'swarm run'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options that ``run`` and ``resume`` share."""
+
+    limit: Annotated[int | None, Parameter(help="Run only this many lines, show their results, and pause.")] = None
+    concurrency: Annotated[
+        int | None, Parameter(help=f"Lines at a time, 1 to {MAX_CONCURRENCY}. Default: 32; for resume, as before.")
+    ] = None
+    stop_after_failures: Annotated[
+        str | None,
+        Parameter(help="Pause after this many failed lines: N, or P% of all. Default: if they keep failing alike."),
+    ] = None
+    retry_failed: Annotated[bool, Parameter(help="Also run lines again that were rolled back or had no effect.")] = (
+        False
+    )
+    retry_revoked: Annotated[bool, Parameter(help="Also run lines again that were revoked.")] = False
+
+    @property
+    def retry(self) -> set[Ending]:
+        """The endings of the lines that run again."""
+        return endings_to_retry(failed=self.retry_failed, revoked=self.retry_revoked)
+
+    def as_settings(self) -> dict[str, object]:
+        """The fields of ``SwarmSettings`` that were given. Raises ``CommandError`` for an invalid value."""
+        if self.concurrency is not None and not 1 <= self.concurrency <= MAX_CONCURRENCY:
+            raise CommandError(f"--concurrency {self.concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
+        if self.limit is not None and self.limit < 1:
+            raise CommandError(f"--limit {self.limit}: use 1 or more", USAGE)
+        stop_after = _stop_after(self.stop_after_failures)
+        settings = {"limit": self.limit, "concurrency": self.concurrency, "stop_after": stop_after}
+        return {name: value for name, value in settings.items() if value is not None}
+
+
+@Parameter(name="*", group="Each line")
+@dataclass(frozen=True, kw_only=True)
+class LineOptions:
+    """The options that make a line's request, its user and its configuration of its fields."""
+
+    prompt: Annotated[
+        str | None, Parameter(help="Make each request of a line's fields, as in 'Refund order {order_id}'.")
+    ] = None
+    user: Annotated[str | None, Parameter(help="Run each line for its own user, as in '{customer}'.")] = None
+    configurable: Annotated[
+        tuple[str, ...],
+        Parameter(help="Set a key of the config's 'configurable', as in 'passenger_id={customer}'.", negative=""),
+    ] = ()
+    context: Annotated[
+        tuple[str, ...], Parameter(help="Set a field of the graph's context, as in 'region={region}'.", negative="")
+    ] = ()
+
+    def as_templates(self) -> LineTemplates:
+        """The templates of all but the prompt. Raises ``CommandError`` for a value without its key."""
+        return LineTemplates(
+            user=self.user,
+            configurable=_by_key("--configurable", self.configurable),
+            context=_by_key("--context", self.context),
+        )
+
+
+def _by_key(option: str, assignments: Sequence[str]) -> dict[str, str]:
+    templates: dict[str, str] = {}
+    for assignment in assignments:
+        key, is_assignment, template = assignment.partition("=")
+        if not is_assignment or key in templates:
+            raise CommandError(f"{option} {assignment!r}: give each key once, as in 'region={{region}}'", USAGE)
+        templates[key] = template
+    return templates
 
 
 @swarm.command
@@ -80,15 +164,9 @@ async def run(
     batch: Annotated[
         str | None, Parameter(help="The batch's id. Default: derived from the file's name and content.")
     ] = None,
-    prompt: Annotated[
-        str | None, Parameter(help="Make each request of a line's fields, as in 'Refund order {order_id}'.")
-    ] = None,
+    options: RunOptions = RunOptions(),
+    each_line: LineOptions = LineOptions(),
     encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
-    concurrency: Annotated[int, Parameter(help=f"Maximum concurrent sagas, 1 to {MAX_CONCURRENCY}.")] = 32,
-    stop_after_failures: Annotated[
-        str | None,
-        Parameter(help="Pause after this many failed lines: N, or P% of all. Default: if they keep failing alike."),
-    ] = None,
     again: Annotated[
         bool, Parameter(help="Run lines again that another batch of the same file name already committed.")
     ] = False,
@@ -101,64 +179,59 @@ async def run(
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
-    """Run a batch file, or resume it. No line takes effect twice.
+    """Run a batch file, or resume it. No line takes effect twice. Ctrl-C pauses the batch.
 
-    Example: countermand swarm run orders.jsonl --graph app:agent
+    Example: countermand swarm run orders.jsonl --graph app:agent --limit 5
     """
-    if not 1 <= concurrency <= MAX_CONCURRENCY:
-        raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
-    stop_after = _stop_after(stop_after_failures)
+    given_settings = options.as_settings()
+    templates = each_line.as_templates()
     # Serving a graph also continues its stalled batches, with real effects. A dry run must not do that.
     responder = choose_responder(graph, team, private=dry_run)
-    settings = responder.settings
     chosen = responder.choose_model(model)
-    responder.start()
 
-    # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
+    # In a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
-        read = _read(file, responder.tools, encoding, prompt)
-    read = read.model_copy(update={"lines": responder.check_lines(read.lines)})
+        read = _read(file, responder, encoding, each_line.prompt, templates)
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
 
     if dry_run:
+        responder.start()
         code = await plan_sample(responder, chosen, read.lines, as_json=json_output)
         return _counting_invalid_lines(code, read)
 
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
-    batch_ref, _ = split_into_pages(name, read.lines)
     # Piped input with an explicit batch id has no file name to compare with other batches.
     file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
     queue = swarms.queue_of_swarms(responder.task_queue)
 
-    async with temporal_client(settings) as client:
+    async with temporal_client(responder.settings, responder.tools) as client:
         if file_name and not again:
             # An edited file gets another batch id by default, so its unchanged lines would take effect again.
             duplicates = await find_duplicates(client, file_name, name, read.lines)
             _confirm_duplicates(file, duplicates, len(read.lines), as_json=json_output)
 
-        state = SwarmState(
-            batch=batch_ref,
+        settings = SwarmSettings(
             file=file_name,
             model=chosen,
             graph=responder.graph,
             principal=Principal(user=local_user()),
-            options=options_of(settings),
-            concurrency=concurrency,
-            stop_after=stop_after,
-        )
-        try:
-            with stderr().status(f"storing {len(read.lines):,} lines"):
-                await swarms.start(client, name, read.lines, state, task_queue=queue)
-        except swarms.AlreadyPlaced as error:
-            # A corrected file has changed lines that may already have had their effects.
-            _report_invalid(file, error.refused, as_json=json_output)
-            raise _nothing_done(file, error.refused) from error
-        except swarms.SwarmConflict as error:
-            raise CommandError(f"{file}: {error}", USAGE) from error
-        code = await _watch(client, name, as_json=json_output)
+            options=options_of(responder.settings),
+        ).model_copy(update=given_settings)
+        watch = _Watch(client, name, _graph_option(graph, team), as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings.graph):
+            try:
+                with stderr().status(f"storing {len(read.lines):,} lines"):
+                    await swarms.start(client, name, read.lines, settings, task_queue=queue, retry=options.retry)
+            except swarms.AlreadyPlaced as error:
+                # A corrected file has changed lines that may already have had their effects.
+                _report_invalid(file, error.refused, as_json=json_output)
+                raise _nothing_done(file, error.refused) from error
+            except swarms.SwarmConflict as error:
+                raise CommandError(f"{file}: {error}", USAGE) from error
+            code = await watch.serve_and_show(responder)
 
     if read.bad and not json_output:
         stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
@@ -170,68 +243,84 @@ def _counting_invalid_lines(code: int, batch: Batch) -> int:
     return worst([code, USAGE]) if batch.bad else code
 
 
+def _graph_option(graph: str | None, team: str | None) -> str:
+    """The option by which the user has named the agents, for the commands that are suggested."""
+    if graph:
+        return f" --graph {shlex.quote(graph)}"
+    return f" --team {shlex.quote(team)}" if team else ""
+
+
 @swarm.command
 async def resume(
     batch: BatchId,
     /,
     *,
-    retry_failed: Annotated[bool, Parameter(help="Also retry lines that were undone or had no effect.")] = False,
+    options: RunOptions = RunOptions(),
     team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
-    """Resume a batch and watch it.
+    """Resume a batch and watch it. Ctrl-C pauses it.
 
-    Example: countermand swarm resume orders-1a2b3c4d --retry-failed
+    Example: countermand swarm resume orders-1a2b3c4d --retry-failed --concurrency 8
     """
-    # The user's own graph or team has to be served by this process. Workers serve the graph of an installed package.
-    responder = None
-    if graph or team or default_graph():
-        responder = choose_responder(graph, team)
-        responder.start()
-    settings = responder.settings if responder else Settings()
-
-    async with temporal_client(settings) as client:
-        start = await read_start_state(client, batch)
-        task_queue = settings.task_queue
-        # The graph of a toolset has no task queue of its own, and needs no check: every worker serves it.
-        if start and start.graph.task_queue:
-            _check_graph_is_served(batch, start.graph, responder)
-            task_queue = start.graph.task_queue
-        await swarms.resume(client, batch, retry=retry_failed, task_queue=swarms.queue_of_swarms(task_queue))
-        return await _watch(client, batch, as_json=json_output)
+    changes = options.as_settings()
+    responder = _named_responder(graph, team)
+    async with _client_for(responder) as client:
+        needed = await _graph_of(client, batch, responder)
+        watch = _Watch(
+            client, batch, _graph_option(graph, team), as_json=json_output, shows_answers=bool(options.limit)
+        )
+        async with watch.pausing_if_interrupted(needed):
+            await swarms.resume(client, batch, retry=options.retry, changes=changes)
+            return await watch.serve_and_show(responder)
 
 
-def _check_graph_is_served(batch: str, needed: ServedGraph, responder: Responder | None) -> None:
-    """Refuse a graph other than the batch's own. If no graph was named, only warn, since a worker may serve it."""
-    if responder is None:
-        hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, pass --graph or --team"
-        stderr().print(hint, style="yellow", soft_wrap=True)
-    elif needed.task_queue != responder.task_queue or needed.name != responder.graph.name:
+def _named_responder(graph: str | None, team: str | None) -> Responder | None:
+    """The user's own graph or team, which this process has to serve. Workers serve the graph of a toolset."""
+    return choose_responder(graph, team) if graph or team or default_graph() else None
+
+
+def _client_for(responder: Responder | None) -> AbstractAsyncContextManager[Client]:
+    return temporal_client(responder.settings, responder.tools) if responder else temporal_client()
+
+
+async def _graph_of(client: Client, batch: str, responder: Responder | None) -> ServedGraph:
+    """Return a batch's graph. Raises ``CommandError`` if the command has named another."""
+    start = await read_start_state(client, batch)
+    if start is None:
+        raise NoSuchSwarm(batch)
+    needed = start.settings.graph
+    # The graph of a toolset has no task queue of its own, and needs no check: every worker serves it.
+    if (
+        responder
+        and needed.task_queue
+        and (needed.task_queue, needed.name) != (responder.task_queue, responder.graph.name)
+    ):
         raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
+    return needed
 
 
 @swarm.command
 async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
-    """Show a batch's progress.
+    """Show a batch's progress. This needs no worker.
 
     Example: countermand swarm status orders-1a2b3c4d
     """
     async with temporal_client() as client:
-        now = await swarms.status(client, batch)
-        await _print_status(client, now, as_json=json_output)
+        now = await _print_status(client, batch, as_json=json_output)
     return worst([exit_code_of(state) for state in now.states])
 
 
 @swarm.command
 async def pause(batch: BatchId, /, *, json_output: Json = False) -> int:
-    """Start no further lines; running ones finish.
+    """Start no further lines; running ones finish. This needs no worker.
 
     Example: countermand swarm pause orders-1a2b3c4d
     """
     async with temporal_client() as client:
         await swarms.pause(client, batch)
-        await _print_status(client, await swarms.status(client, batch), as_json=json_output)
+        await _print_status(client, batch, as_json=json_output)
     return COMMITTED
 
 
@@ -240,16 +329,32 @@ async def cancel(
     batch: BatchId,
     /,
     *,
-    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "cancelled by an operator",
+    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "by an operator",
+    team: TeamChoice = None,
+    graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
     """Start no further lines, undo the running ones, and wait until they are undone.
 
-    Example: countermand swarm cancel orders-1a2b3c4d
+    Example: countermand swarm cancel orders-1a2b3c4d --graph app:agent
     """
-    async with temporal_client() as client:
-        await swarms.cancel(client, batch, reason)
-        return await _watch(client, batch, as_json=json_output)
+    responder = _named_responder(graph, team)
+    async with _client_for(responder) as client:
+        needed = await _graph_of(client, batch, responder)
+        sagas = await swarms.cancel(client, batch, reason)
+        if sagas and responder and needed.task_queue:
+            responder.start()
+        is_left_to_others = responder is None and needed.task_queue is not None
+        while not await swarms.wait_for_lines(client, sagas, seconds=_CHECK_WORKER_EVERY):
+            if is_left_to_others and await swarms.lacks_worker(client, sagas):
+                raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
+        return await _Watch(client, batch, _graph_option(graph, team), as_json=json_output).show()
+
+
+def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
+    return CommandError(
+        f"no worker serves {graph.name}. {what_waits} when one does: repeat this with --graph or --team", OPEN
+    )
 
 
 @swarm.command
@@ -282,73 +387,112 @@ async def report(
     return worst([exit_code_of(state) for state in batch_report.states])
 
 
-async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
-    """Show a swarm until it ends or pauses, then its main causes of failure. Returns the worst line's exit code."""
-    start = await read_start_state(client, batch)
-    # A graph with a task queue is the user's own, and this process may be the only one that serves it.
-    if start and start.graph.task_queue:
-        after_exit = (
-            f"batch {batch} continues only while its graph {start.graph.name} is served: run this command again"
+@dataclass(frozen=True)
+class _Watch:
+    """Shows a batch until it ends or pauses.
+
+    Attributes:
+        graph_option: How the user has named the batch's graph, for the commands that are suggested.
+        shows_answers: Whether the result of each line is printed, as for a canary.
+    """
+
+    client: Client
+    batch: str
+    graph_option: str
+    as_json: bool
+    shows_answers: bool = False
+
+    @asynccontextmanager
+    async def pausing_if_interrupted(self, graph: ServedGraph) -> AsyncGenerator[None]:
+        """Pause the batch at Ctrl-C. Another signal, as from a deployment, only ends this process."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            resume = f"countermand swarm resume {self.batch}{self.graph_option}"
+            if not exit_requested():
+                await swarms.pause(self.client, self.batch, "by Ctrl-C")
+                note = f"batch {self.batch} is paused, and starts no more lines. To continue: {resume}"
+            elif graph.task_queue:
+                # The graph is the user's own, and this process may be the only one that serves it.
+                note = f"batch {self.batch} continues only while its graph {graph.name} is served: {resume}"
+            else:
+                note = f"batch {self.batch} continues in the background: see 'countermand swarm status {self.batch}'"
+            stderr().print(note, soft_wrap=True)
+            raise
+
+    async def serve_and_show(self, responder: Responder | None) -> int:
+        """Serve the batch's graph if the command has one, and ``show`` the batch.
+
+        The graph is served only now that the command's input is accepted, because a worker continues whatever it finds.
+        """
+        if responder is None:
+            await self._require_worker()
+            return await self.show()
+        try:
+            responder.start()
+        except Exception:
+            await swarms.pause(self.client, self.batch, "its graph could not be served")
+            raise
+        return await self.show()
+
+    async def _require_worker(self) -> None:
+        """Raise ``CommandError`` if the batch runs the user's own graph, and no worker takes its first task."""
+        graph = await _graph_of(self.client, self.batch, None)
+        if graph.task_queue and not await swarms.has_worker(self.client, self.batch):
+            raise _no_worker(f"Batch {self.batch} continues", graph)
+
+    async def show(self) -> int:
+        """Show the progress, the main reasons for failures, and what to do next. Returns the worst line's exit code."""
+        batch = await read_snapshot(self.client, self.batch)
+        # A canary shows only its own lines, and JSON has each attempt once.
+        shown = set() if self.as_json else {(each.place, each.attempt) for each in batch.state.ended}
+        with SwarmProgress(stderr(), self.batch, quiet=self.as_json) as progress:
+            async with aclosing(swarms.watch(self.client, self.batch)) as updates:
+                async for now, ended in updates:
+                    progress.show(now)
+                    if self.as_json or self.shows_answers:
+                        new = [each for each in ended if (each.place, each.attempt) not in shown]
+                        shown.update((each.place, each.attempt) for each in new)
+                        await self._print_lines(batch, new)
+
+        batch = await read_snapshot(self.client, self.batch)
+        now = status_of(batch.state)
+        failures = await read_failures(self.client, batch)
+        if not self.as_json:
+            for line in failure_lines(failures):
+                stderr().print(line, style="yellow", soft_wrap=True)
+            for step in next_steps(now, self.graph_option):
+                stderr().print(step, soft_wrap=True)
+        elif failures:
+            print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
+        # A paused batch must not exit with success.
+        return worst([*map(exit_code_of, now.states), OPEN if now.ended < now.lines else COMMITTED])
+
+    async def _print_lines(self, batch: BatchSnapshot, ended: Sequence[EndedAttempt]) -> None:
+        """Print the result of each attempt."""
+        if any(attempt.place >= len(batch.lines) for attempt in ended):
+            # Another operator has added lines.
+            batch = await read_snapshot(self.client, self.batch)
+        reports = await bounded_gather(
+            lambda each: read_line(self.client, batch.saga_of(each), batch.lines[each.place], each.state), ended
         )
-    else:
-        after_exit = f"batch {batch} continues in the background: see 'countermand swarm status {batch}'"
-
-    try:
-        codes = await _show_progress(client, batch, as_json=as_json)
-    except asyncio.CancelledError:
-        stderr().print(after_exit, soft_wrap=True)
-        raise
-
-    failures = await _main_failures(client, batch)
-    if not as_json:
-        for failure in failures:
-            stderr().print(failure_line(failure), style="yellow", soft_wrap=True)
-    elif failures:
-        print_json({"failures": [failure.model_dump(mode="json") for failure in failures]})
-    return worst(codes)
+        for line in reports:
+            if self.as_json:
+                print_json(line.model_dump(mode="json"))
+            else:
+                stdout().print(one_line(f"{line.saga.id}: {line.ending}: {line.text}"), soft_wrap=True)
 
 
-async def _show_progress(client: Client, batch: str, *, as_json: bool) -> list[int]:
-    """Show a swarm's progress until it ends or pauses, and return an exit code for each line that was not withdrawn."""
-    lines: Sequence[Line] = ()
-    code_by_place: dict[int, int] = {}
-    with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
-        async with aclosing(swarms.watch(client, batch)) as updates:
-            async for now, ended in updates:
-                progress.show(now)
-                if not lines:
-                    lines = await load_lines(client, now.batch)
-                if not code_by_place:
-                    # A line that never starts counts as undone, so that a paused batch does not exit with success.
-                    places = set(range(len(lines))).difference(now.withdrawn)
-                    code_by_place = dict.fromkeys(places, COMPENSATED)
-
-                for attempt in ended:
-                    if attempt.place in code_by_place:
-                        code_by_place[attempt.place] = exit_code_of(attempt.state)
-                if as_json:
-                    await _print_lines(client, batch, lines, ended)
-    return list(code_by_place.values())
-
-
-async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended: Sequence[EndedAttempt]) -> None:
-    """Print the report's line for each attempt that has ended, as JSON."""
-    reported = await bounded_gather(lambda attempt: read_line(client, batch, lines[attempt.place], attempt), ended)
-    for line in reported:
-        print_json(line.model_dump(mode="json"))
-
-
-async def _main_failures(client: Client, batch: str) -> Sequence[Failures]:
-    return (await read_failures(client, batch))[:_MAX_CAUSES]
-
-
-async def _print_status(client: Client, now: SwarmStatus, *, as_json: bool) -> None:
-    failures = await _main_failures(client, now.batch.id)
+async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> SwarmStatus:
+    batch = await read_snapshot(client, batch_id)
+    now = status_of(batch.state)
+    failures = await read_failures(client, batch)
     if as_json:
-        fields = now.model_dump(mode="json", exclude={"batch": {"pages"}})
-        print_json({**fields, "failures": [failure.model_dump(mode="json") for failure in failures]})
+        main_failures = [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]
+        print_json({**now.model_dump(mode="json"), "failures": main_failures})
     else:
-        stdout().print(status_line(now), *map(failure_line, failures), sep="\n", soft_wrap=True)
+        stdout().print(status_line(now), *failure_lines(failures), *next_steps(now, ""), sep="\n", soft_wrap=True)
+    return now
 
 
 def _confirm_duplicates(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
@@ -398,12 +542,14 @@ def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None
             stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
 
-def _read(file: str, toolset: Toolset, encoding: str, prompt: str | None) -> Batch:
+def _read(file: str, responder: Responder, encoding: str, prompt: str | None, templates: LineTemplates) -> Batch:
     try:
-        if file == "-":
-            return read_batch(sys.stdin.buffer, toolset, name=file, encoding=encoding, prompt=prompt)
-        with Path(file).open("rb") as source:
-            return read_batch(source, toolset, name=file, encoding=encoding, prompt=prompt)
+        templates.check_for(responder.graph)
+        with nullcontext(sys.stdin.buffer) if file == STANDARD_INPUT else Path(file).open("rb") as source:
+            batch = read_batch(
+                source, responder.tools, name=file, encoding=encoding, prompt=prompt, templates=templates
+            )
+        return batch.model_copy(update={"lines": responder.check_lines(batch.lines)})
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
     except OSError as error:
@@ -442,7 +588,9 @@ async def plan_sample(responder: Responder, model: str, lines: Sequence[Line], *
                 graph=responder.graph,
                 options=options_of(responder.settings),
             )
-            result = await chat.plan(line.text, by=local_user())
+            result = await chat.plan(
+                line.text, by=line.user or local_user(), configurable=line.configurable, context=line.context
+            )
             results.append(result)
             _show_plan(line, result, as_json=as_json)
 

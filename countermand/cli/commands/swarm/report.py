@@ -3,6 +3,7 @@
 import csv
 import html
 import io
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import NamedTuple, Self
@@ -13,9 +14,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.swarm.lines import Amounts
+from countermand.agents.swarm.outcomes import Amounts
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
-from countermand.agents.swarm.state import SwarmStatus
+from countermand.agents.swarm.state import FAILED, SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.console import csv_cell, one_line, visible
 from countermand.saga.model.policy import in_major_units
@@ -31,6 +32,8 @@ _COLOURS = {
     Ending.NO_EFFECT: "#6b6b9a",
     Ending.COMPENSATING: "#c2571a",
     Ending.COMPENSATED: "#b7791f",
+    Ending.REVOKED: "#5f7d95",
+    Ending.PARTLY_COMPENSATED: "#8c5a8c",
     Ending.NEEDS_ATTENTION: "#b3261e",
 }
 
@@ -59,6 +62,11 @@ _COLUMNS = (
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""
 
+MAX_REASONS = 3
+"""The number of reasons for failures in a summary; the report has all."""
+
+_SHOWN_WAITS = 3
+
 _BETWEEN_LINES = 5.0
 """Seconds between two lines of progress in a pipe."""
 
@@ -76,6 +84,8 @@ _STATE_LABELS = (
     _StateLabel(Ending.KEPT, "failed and kept", "yellow"),
     _StateLabel(Ending.NO_EFFECT, "no effect", "yellow"),
     _StateLabel(Ending.COMPENSATED, "compensated", "yellow"),
+    _StateLabel(Ending.REVOKED, "revoked", "yellow"),
+    _StateLabel(Ending.PARTLY_COMPENSATED, "partly undone", "yellow"),
     _StateLabel(Ending.COMPENSATING, "left rolling back", "yellow"),
     _StateLabel(Ending.NEEDS_ATTENTION, "need attention", "red"),
 )
@@ -320,15 +330,13 @@ class SwarmProgress:
             self._console.print(status_line(now), soft_wrap=True)
 
     def _has_news(self, now: SwarmStatus) -> bool:
-        """Whether the swarm has just paused or begun to wait, or has progressed and the last line is old enough.
-
-        ``paused`` is the reason for a pause, and ``pending`` has the running lines that wait for a provider.
-        """
+        """Whether the swarm has just paused or begun to wait, or has progressed and the last line is old enough."""
         earlier_pause = self._last.paused if self._last else ""
-        if now.paused and now.paused != earlier_pause:
+        # Without running lines, the last line follows at once.
+        if now.paused and now.running and now.paused != earlier_pause:
             return True
-        was_waiting = self._last is not None and bool(self._last.pending)
-        if now.pending and not was_waiting:
+        was_waiting = self._last is not None and bool(self._last.waits)
+        if now.waits and not was_waiting:
             return True
         has_progressed = now.ended != self._ended_when_printed
         return has_progressed and monotonic() - self._printed_at >= _BETWEEN_LINES
@@ -347,7 +355,7 @@ class SwarmProgress:
         if now.paused:
             return "paused"
         ended_since = now.ended - self._ended_at_first
-        if not ended_since:
+        if ended_since <= 0:
             return ""
 
         rate = ended_since / (monotonic() - self._first_shown_at)
@@ -365,12 +373,14 @@ def _as_clock(duration: int) -> str:
 
 
 def _running(now: SwarmStatus) -> str:
-    """Say how many sagas are running. Those that wait for a provider are counted apart, with one as an example."""
-    if not now.pending:
+    """Say how many lines are running. Those that wait are counted apart, by what they wait for."""
+    if not now.waits:
         return f"{now.running} running"
-    saga, wait = next(iter(now.pending.items()))
-    active = max(0, now.running - len(now.pending))
-    return f"{active} running, {len(now.pending)} waiting ({saga}: {one_line(wait.message)})"
+    by_message = Counter(one_line(wait.message) for wait in now.waits.values())
+    waits = [f"{lines} for {message}" for message, lines in by_message.most_common(_SHOWN_WAITS)]
+    if len(by_message) > _SHOWN_WAITS:
+        waits.append("…")
+    return f"{now.running - len(now.waits)} running, {len(now.waits)} waiting ({', '.join(waits)})"
 
 
 def _shown_states(now: SwarmStatus) -> list[_StateLabel]:
@@ -405,18 +415,40 @@ def status_line(now: SwarmStatus) -> str:
         *(f"{now.states.get(label.state, 0):,} {label.name}" for label in _shown_states(now)),
         *_totals(now),
     ]
-    if now.states.get(Ending.NO_EFFECT):
-        parts.append(f"see the agent's answers with 'countermand swarm report {now.batch.id}'")
-    if now.cancelled or now.paused:
-        why = "cancelled" if now.cancelled else f"paused: {now.paused}"
-        # A swarm is ``stopped`` if it has paused itself after too many failures.
-        retry = " --retry-failed" if now.stopped else ""
-        parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}{retry}'")
+    if now.paused:
+        parts.append(now.paused if now.cancelled else f"paused: {now.paused}")
     return ", ".join(parts)
 
 
-def failure_line(failures: Failures) -> str:
-    """How many lines failed for one kind of cause, and the message of the first."""
+def next_steps(now: SwarmStatus, graph_option: str) -> list[str]:
+    """The commands that an operator may want next. ``graph_option`` names the batch's graph, as in `` --graph a:b``."""
+    resume = f"countermand swarm resume {now.id}{graph_option}"
+    steps: list[str] = []
+    if any(wait.is_approval for wait in now.waits.values()):
+        steps.append(f"To review the approvals: countermand approvals list --batch {now.id}")
+    if now.states.get(Ending.NO_EFFECT):
+        steps.append(f"To see the agent's answers: countermand swarm report {now.id}")
+    if now.paused:
+        steps.append(f"To continue: {resume}")
+    if now.paused and now.states.keys() & FAILED:
+        steps.append(f"To also retry the failed lines: {resume} --retry-failed")
+    if now.paused and now.states.keys() & {Ending.COMMITTED, Ending.KEPT}:
+        steps.append(f"To undo the finished lines: countermand saga revoke --batch {now.id}")
+    if now.states.get(Ending.REVOKED):
+        steps.append(f"To run the revoked lines again: {resume} --retry-revoked")
+    return steps
+
+
+def failure_lines(failures: Sequence[Failures]) -> list[str]:
+    """The most frequent reasons for which lines have failed, and how many lines have failed for others."""
+    shown = [_failure_line(each) for each in failures[:MAX_REASONS]]
+    if others := sum(each.lines for each in failures[MAX_REASONS:]):
+        shown.append(f"  {counted(others, 'line')} failed for other reasons")
+    return shown
+
+
+def _failure_line(failures: Failures) -> str:
+    """How many lines failed for one reason, and the message of the first."""
     place = f" at {failures.tool}" if failures.tool else ""
     reason = one_line(failures.message.removeprefix(f"{failures.tool}: "))
     return f"  {counted(failures.lines, 'line')} failed{place}: {reason}"

@@ -9,6 +9,7 @@ export const STATES = {
   kept: ["Failed, kept", "undo", "alert"],
   no_effect: ["Nothing changed", "calm", "check"],
   compensated: ["Rolled back", "undo", "back"],
+  revoked: ["Revoked", "calm", "back"],
   partly_compensated: ["Partly undone", "calm", "back"],
   needs_attention: ["Needs attention", "bad", "alert"],
 };

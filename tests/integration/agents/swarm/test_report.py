@@ -11,9 +11,10 @@ from typing_extensions import override
 
 from countermand import SagaReport, SagaState
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import Line, money_moved, split_into_pages
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.outcomes import money_moved
 from countermand.agents.swarm.report import ReportLine, SwarmReport, read_report, summarize
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.state import FAILED, SwarmSettings
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
 from countermand.cli.commands.swarm.report import as_csv, as_html
@@ -155,8 +156,8 @@ def test_returned_money_includes_the_refunds_of_both_undos(
     )
     answers = [ToolMessage(total, name=tool, tool_call_id=tool) for tool, outcome, _ in made if outcome is Outcome.DONE]
     saga = SagaReport(id="b/l", state=SagaState.COMMITTED, steps=steps)
-    taken, returned = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]), SHARED)
-    assert (taken.get("usd", 0), returned.get("usd", 0)) == money
+    moved = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]), SHARED)
+    assert (moved.taken.get("usd", 0), moved.returned.get("usd", 0)) == money
 
 
 async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv) -> None:
@@ -165,9 +166,8 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv)
     await world.fault("dns.register", "decline", nth=2)
     orders = [Line(number=n, id=f"l{n}", text=WORDS.replace("ada.ex", f"h{n}.ex")) for n in range(1, 4)]
     batch = f"batch-{uuid.uuid4().hex[:12]}"
-    ref, _ = split_into_pages(batch, orders)
-    state = SwarmState(batch=ref, model="stub", graph=saga_env.serve(), options=saga_env.options, concurrency=1)
-    await swarms.start(saga_env.client, batch, orders, state, task_queue=saga_env.task_queue)
+    settings = SwarmSettings(model="stub", graph=saga_env.serve(), options=saga_env.options, concurrency=1)
+    await swarms.start(saga_env.client, batch, orders, settings, task_queue=saga_env.task_queue)
     await swarms.handle_of(saga_env.client, batch).result()
     first = await read_report(saga_env.client, batch)
     assert [line.id for line in first.lines] == ["l1", "l2", "l3"]
@@ -177,7 +177,7 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv)
         ("register_domain_route", CauseKind.ABORTED, 1, "register_domain_route: dns.register: declined"),
     }
 
-    await swarms.resume(saga_env.client, batch, retry=True, task_queue=saga_env.task_queue)
+    await swarms.resume(saga_env.client, batch, retry=FAILED)
     await swarms.handle_of(saga_env.client, batch).result()
     report = await read_report(saga_env.client, batch)
     ledger = await world.ledger()

@@ -211,7 +211,7 @@ async def test_an_approval_request_survives_its_worker(temporal_local: Client, w
     order = TurnInput(text=TEXT, model="cashier", graph=served, confirmed=True)
 
     async def listed() -> list[str]:
-        return [one.id for one in await pending_approvals(temporal_local) if one.id.startswith(queue)]
+        return [one.id for one in (await pending_approvals(temporal_local)).requests if one.id.startswith(queue)]
 
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)

@@ -93,7 +93,7 @@ async def test_a_workflow_keeps_its_own_handlers_and_its_request_is_in_the_inbox
     (request,) = await wait_for_approvals(handle)
 
     async def listed() -> bool:
-        return request in await pending_approvals(client)
+        return request in (await pending_approvals(client)).requests
 
     await until(listed)
     assert (await handle.query("status"), await handle.execute_update("approve")) == ("own status", "own approval")

@@ -11,7 +11,7 @@ from countermand import CountermandError, SagaState
 from countermand.agents.conversation.client import SessionClosed
 from countermand.agents.swarm.client import SwarmConflict, start
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
-from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.state import SwarmSettings
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.steps import RecordedStep
@@ -112,8 +112,8 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
     lines = [Line(number=1, id="a", text="hello")]
-    ref, pages = split_into_pages("b", lines)
-    batch = SwarmState(batch=ref, model="stub", graph=env.serve())
+    _, pages = split_into_pages("b", lines)
+    batch = SwarmSettings(model="stub", graph=env.serve())
     run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
     async with build_worker(client, task_queue=env.task_queue):
         await store_pages(client, pages, task_queue=env.task_queue)

@@ -11,7 +11,7 @@ from countermand import Principal, SagaState
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.swarm.lines import load_lines
-from countermand.agents.swarm.report import handle_of
+from countermand.agents.swarm.snapshot import handle_of
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import Erased, NotErased, forget
@@ -45,7 +45,11 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     quote = await shop.say("order", shop.served.order())
     order = await shop.say("order", "yes", wait=False)
     session = order.partition("/")[0]
-    await until(lambda: pending_approvals(client, owner=Principal(tenant=shop.tenant)))
+
+    async def has_asked() -> bool:
+        return bool((await pending_approvals(client, owner=Principal(tenant=shop.tenant))).requests)
+
+    await until(has_asked)
 
     key = (await read_saga(client, quote)).steps[0].call.key
     await complete(client, Completion(key=key, status="failed", reason="Ada has no funds", by="bank"))

@@ -13,6 +13,7 @@ from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget
 from countermand.saga.audit.log import SALTS_FILE, Salts
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
@@ -39,8 +40,12 @@ async def test_an_open_order_is_approved_and_stopped(
         desk, turn = replace(shop, http=http), ""
         for item in "flight", "hotel":
             turn = await desk.say("trip", f"book_item:{item}", wait=False)
-            await until(lambda: pending_approvals(client, owner=Principal(tenant=shop.tenant)))
-            (request,) = await pending_approvals(client, owner=Principal(tenant=shop.tenant))
+
+            async def requests() -> list[ApprovalRequest]:
+                return (await pending_approvals(client, owner=Principal(tenant=shop.tenant))).requests
+
+            await until(requests)
+            (request,) = await requests()
             grant: JsonObject = {"status": "resolved", "payload": {"approved": True}}
             run: JsonObject = {"threadId": "trip", "runId": item, "messages": []}
             run["resume"] = [{**grant, "interruptId": f"{request.id}@{request.digest}"}]

@@ -5,18 +5,16 @@ import uuid
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass
-from datetime import timedelta
 
 import pytest
 
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.client import AlreadyPlaced, SwarmConflict
-from countermand.agents.swarm.lines import Line, split_into_pages
+from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_report
-from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
+from countermand.agents.swarm.state import FAILED, StopAfter, SwarmSettings, SwarmStatus
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.served import ServedGraph
 from countermand.testing.servers import until
 from tests.support.keys import saga_among
 from tests.support.models.desks import PARTIAL_ORDERS
@@ -43,9 +41,7 @@ class NamedBatch:
     id: str
 
     async def start(self, *lines: Line, stop_after: StopAfter | None = None) -> bool:
-        ref, _ = split_into_pages(self.id, lines)
-        state = SwarmState(
-            batch=ref,
+        settings = SwarmSettings(
             file=f"{self.id}.jsonl",
             model="cashier",
             graph=self.env.serve(PARTIAL_ORDERS),
@@ -54,7 +50,7 @@ class NamedBatch:
             lines_per_run=3,
             stop_after=stop_after,
         )
-        return await swarms.start(self.env.client, self.id, lines, state, task_queue=self.env.task_queue)
+        return await swarms.start(self.env.client, self.id, lines, settings, task_queue=self.env.task_queue)
 
     async def run(self, *lines: Line) -> SwarmStatus:
         await self.start(*lines)
@@ -93,7 +89,7 @@ async def test_a_line_that_orders_nothing_has_no_effect_and_the_report_has_the_a
 
 async def test_a_retry_includes_lines_without_effect(batch: NamedBatch) -> None:
     await batch.run(order("one"), incomplete("two", 2))
-    assert await swarms.resume(batch.env.client, batch.id, retry=True, task_queue=batch.env.task_queue)
+    assert await swarms.resume(batch.env.client, batch.id, retry=FAILED)
     await batch.ended()
     (_, two) = (await read_report(batch.env.client, batch.id)).lines
     assert (two.attempt, two.state) == (2, Ending.NO_EFFECT)
@@ -131,7 +127,7 @@ async def test_a_failed_line_that_a_corrected_file_leaves_out_is_withdrawn(batch
     status = await batch.run(order("one"), order("other", 2))
     assert (status.states, status.lines, status.ended) == ({Ending.COMMITTED: 2}, 2, 2)
     assert [line.id for line in (await read_report(batch.env.client, batch.id)).lines] == ["one", "other"]
-    assert not await swarms.resume(batch.env.client, batch.id, retry=True, task_queue=batch.env.task_queue)
+    assert not await swarms.resume(batch.env.client, batch.id, retry=FAILED)
     assert await batch.charges() == {"one": 1, "other": 1}
 
 
@@ -165,7 +161,7 @@ async def test_a_corrected_file_is_refused_while_its_batch_runs(batch: NamedBatc
 async def test_a_batch_that_paused_itself_continues_with_its_corrected_file(batch: NamedBatch) -> None:
     lines = order("one"), incomplete("two", 2), order("three", 3)
     await batch.start(*lines, stop_after=StopAfter(lines=1))
-    assert (await batch.ended()).stopped
+    assert (await batch.ended()).paused
     status = await batch.run(order("one"), order("two", 2), order("three", 3))
     assert status.states == {Ending.COMMITTED: 3}
     assert not status.cancelled
@@ -187,10 +183,8 @@ async def test_a_correction_after_a_terminated_swarm_respects_the_orders_it_plac
     async def refused() -> bool:
         try:
             await batch.start(order("one", plan="large"), order("two", 2))
-        except AlreadyPlaced:
-            return True
-        except SwarmConflict:
-            return False
+        except AlreadyPlaced as error:
+            return "already placed" in str(error)
         raise AssertionError("the placed line was accepted")
 
     await until(refused)
@@ -217,25 +211,6 @@ async def test_another_model_for_a_line_that_a_terminated_swarm_placed_places_no
 
     assert status.states == {Ending.COMMITTED: 2}
     assert await batch.charges() == {"one": 1, "two": 1}
-
-
-def test_a_line_that_already_waits_for_a_retry_is_retried_once() -> None:
-    ref, _ = split_into_pages("b", [order("one"), order("two", 2)])
-    ended = ((0, 1, "compensated"), (1, 1, "compensated"))
-    state = SwarmState.model_validate(
-        {
-            "batch": ref,
-            "model": "stub",
-            "graph": ServedGraph(name="desk", lease=timedelta(seconds=30)),
-            "next": 2,
-            "again": (1,),
-            "ended": ended,
-            "cancelled": True,
-        }
-    )
-
-    assert state.resumed(retry=True).again == (1, 0)
-    assert state.resumed(retry=False).again == (1,)
 
 
 async def test_a_corrected_file_that_several_clients_run_at_once_is_run_once(batch: NamedBatch) -> None:

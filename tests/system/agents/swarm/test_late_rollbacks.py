@@ -1,14 +1,29 @@
 """A line can be retried once its rollback has finished, even if that was after the line had ended."""
 
+from collections.abc import AsyncGenerator
+from pathlib import Path
+
 import pytest
+from temporalio.client import Client
 
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter
 from countermand.agents.turn.ending import Ending
 from countermand.operations import Choice, Decision, decide
+from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.ids import RESIDUALS
+from order_desk.testing import WorldUnderTest
+from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
 from tests.system.agents.swarm.test_workflow import batch, captured_by_saga, orders
+
+
+@pytest.fixture
+async def saga_env(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
+    """Workers that keep records, from which a batch learns of a late rollback."""
+    create_development_key(tmp_path)
+    async with audited_sagas(temporal_local, world, tmp_path) as env:
+        yield env
 
 
 @pytest.mark.parametrize("lines", [1, 2], ids=["ended", "paused"])

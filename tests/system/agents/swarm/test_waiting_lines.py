@@ -1,8 +1,8 @@
 """A line that waits for its provider does not block its batch, also after the swarm has continued as new."""
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import Line, split_into_pages
-from countermand.agents.swarm.state import SwarmState, status_of
+from countermand.agents.swarm.lines import Line
+from countermand.agents.swarm.state import SwarmSettings, status_of
 from countermand.agents.turn.ending import Ending
 from countermand.operations import Completion, complete
 from countermand.testing.servers import until
@@ -17,18 +17,17 @@ async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:
     client, batch = saga_env.client, saga_env.task_queue
     calls = ["blind_transfer", *["book_item:room"] * 3]
     lines = [Line(number=no, id=f"l{no}", text=f"{call} commit_transaction") for no, call in enumerate(calls, start=1)]
-    state = SwarmState(
-        batch=split_into_pages(batch, lines)[0],
+    settings = SwarmSettings(
         model="stub",
         graph=saga_env.serve(GRAPH),
         concurrency=1,
         lines_per_run=2,
     )
-    await swarms.start(client, batch, lines, state, task_queue=saga_env.task_queue)
+    await swarms.start(client, batch, lines, settings, task_queue=saga_env.task_queue)
 
     async def only_it_is_left() -> bool:
         status = await swarms.status(client, batch)
-        return (status.ended, [*status.pending]) == (3, [f"{batch}/l1"])
+        return (status.ended, [*status.waits]) == (3, [f"{batch}/l1"])
 
     await until(only_it_is_left)
     await complete(

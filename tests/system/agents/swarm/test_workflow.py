@@ -8,17 +8,26 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import pytest
-from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput, SignalWorkflowInput
+from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
 from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import MAX_LINES
-from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict, SwarmUnresponsive
+from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict
 from countermand.agents.swarm.lines import BatchRef, Line, PageRef, saga_id, split_into_pages, store_pages
-from countermand.agents.swarm.report import read_failures
-from countermand.agents.swarm.state import MAX_ATTEMPTS, EndedAttempt, EndedAttempts, StopAfter, SwarmState, SwarmStatus
+from countermand.agents.swarm.state import (
+    FAILED,
+    MAX_ATTEMPTS,
+    EndedAttempt,
+    EndedAttempts,
+    StopAfter,
+    SwarmSettings,
+    SwarmState,
+    SwarmStatus,
+    status_of,
+)
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import TurnResult
@@ -54,13 +63,13 @@ class Batch:
     env: DemoEnv
     id: str
     lines: list[Line]
-    state: SwarmState
+    settings: SwarmSettings
 
     async def start(self) -> bool:
-        return await swarms.start(self.env.client, self.id, self.lines, self.state, task_queue=self.env.task_queue)
+        return await swarms.start(self.env.client, self.id, self.lines, self.settings, task_queue=self.env.task_queue)
 
     async def resume(self, *, retry: bool = False) -> bool:
-        return await swarms.resume(self.env.client, self.id, retry=retry, task_queue=self.env.task_queue)
+        return await swarms.resume(self.env.client, self.id, retry=FAILED if retry else ())
 
     async def status(self) -> SwarmStatus:
         return await swarms.status(self.env.client, self.id)
@@ -69,10 +78,7 @@ class Batch:
         """Wait until ``count`` lines have ended."""
 
         async def ended() -> bool:
-            try:
-                return (await self.status()).ended >= count
-            except SwarmUnresponsive:
-                return False
+            return (await self.status()).ended >= count
 
         await until(ended)
 
@@ -94,10 +100,9 @@ class Batch:
 
 def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
-    ref, _ = split_into_pages(name, lines)
     graph = env.serve(PARTIAL_ORDERS)
-    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "graph": graph, "options": env.options}
-    return Batch(env, name, lines, SwarmState.model_validate(defaults | settings))
+    defaults: dict[str, object] = {"model": "cashier", "graph": graph, "options": env.options}
+    return Batch(env, name, lines, SwarmSettings.model_validate(defaults | settings))
 
 
 async def captured_by_saga(world: WorldUnderTest) -> Counter[str]:
@@ -188,8 +193,7 @@ async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env:
     await swarm.start()
     await until(lambda: saga_env.world.fired(slow))
     await swarms.handle_of(saga_env.client, swarm.id).terminate("an operator's mistake")
-    with pytest.raises(NoSuchSwarm, match="its swarm was terminated"):
-        await swarm.resume()
+    assert (await swarm.status()).paused == "an operator's mistake"
     assert await swarm.start()
     status, ended = await swarm.watch_to_end()
     await check_against_world(swarm, status, ended)
@@ -224,12 +228,11 @@ async def test_a_swarm_pauses_itself_after_too_many_failures_and_can_be_resumed(
     swarm = batch(saga_env, orders(5, declined=bad), concurrency=1, stop_after=StopAfter(percent=50))
     await swarm.start()
     status, ended = await swarm.watch_to_end()
-    assert status.stopped
     assert status.paused == "3 lines failed"
     assert [one.place for one in ended] == [0, 1, 2]
     assert await swarm.resume()
     status, _ = await swarm.watch_to_end()
-    assert not status.stopped
+    assert not status.paused
     assert status.states == {SagaState.COMPENSATED: 4, SagaState.COMMITTED: 1}
 
 
@@ -253,54 +256,19 @@ async def test_a_paused_swarm_finishes_running_lines_and_starts_no_others(saga_e
     assert status.states == {SagaState.COMMITTED: 3}
 
 
-class UnansweredQueries(Interceptor):
-    """Counts the queries that no worker answered."""
-
-    def __init__(self) -> None:
-        self.count = 0
-
-    @override
-    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
-        return _Counting(next, self)
-
-
-class _Counting(OutboundInterceptor):
-    def __init__(self, after: OutboundInterceptor, silences: UnansweredQueries) -> None:
-        super().__init__(after)
-        self._silences = silences
-
-    @override
-    async def query_workflow(self, input: QueryWorkflowInput) -> object:
-        try:
-            return await super().query_workflow(input)
-        except RPCError:
-            self._silences.count += 1
-            raise
-
-
-async def test_a_client_waits_while_the_worker_of_a_swarm_is_replaced(
+async def test_a_batch_is_paused_read_and_resumed_without_a_worker(
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
-    silences = UnansweredQueries()
-    config = temporal_local.config()
-    config["interceptors"] = [silences]
-    client = Client(**config)
-    env = DemoEnv(client=client, task_queue=f"replaced-{uuid.uuid4().hex[:12]}", world=world)
+    env = DemoEnv(client=temporal_local, task_queue=f"replaced-{uuid.uuid4().hex[:12]}", world=world)
     swarm = batch(env, orders(2))
+    await swarm.start()
+    await swarms.pause(env.client, swarm.id)
+    assert (await swarm.status()).paused == "by an operator"
+    assert await swarm.resume()
+    assert not await swarms.has_worker(env.client, swarm.id)
 
-    async def unanswered() -> bool:
-        return silences.count > 0
-
-    async with providers_at(world.url):
-        async with build_worker(client, task_queue=env.task_queue):
-            await swarm.start()
-            await swarms.pause(client, swarm.id)
-            await until(lambda: _is_idle(swarm))
-        going_on = asyncio.create_task(swarm.resume())
-        await until(unanswered)
-        async with build_worker(client, task_queue=env.task_queue):
-            assert await going_on
-            status, _ = await swarm.watch_to_end()
+    async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
+        status, _ = await swarm.watch_to_end()
     assert status.states == {SagaState.COMMITTED: 2}
 
 
@@ -323,61 +291,26 @@ class _Losing(OutboundInterceptor):
         return await super().query_workflow(input)
 
 
-async def test_a_batch_is_run_again_and_retried_although_each_query_times_out_once(saga_env: DemoEnv) -> None:
-    await saga_env.world.fault("payments.capture", "decline", times=1)
-    swarm = batch(saga_env, orders(2), concurrency=1, stop_after=StopAfter(lines=1))
-    await swarm.start()
-    await swarm.watch_to_end()
+async def test_a_batch_is_watched_although_each_query_times_out_once(saga_env: DemoEnv) -> None:
     config = saga_env.client.config()
     config["interceptors"] = [*config["interceptors"], LostQueries()]
-    unlucky = replace(swarm, env=replace(saga_env, client=Client(**config)))
-    assert await unlucky.start()
-    assert [failure.lines for failure in await read_failures(unlucky.env.client, swarm.id)] == [1]
-    assert await unlucky.resume(retry=True)
-    await swarms.handle_of(saga_env.client, swarm.id).result()
-    assert list((await captured_by_saga(saga_env.world)).values()) == [6_700, 6_700]
-
-
-@dataclass
-class LateSignals(Interceptor):
-    """A signal reaches Temporal only after another operator has resumed the swarm, and it has ended."""
-
-    swarm: Batch
-
-    @override
-    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
-        return _Delaying(next, self.swarm)
-
-
-class _Delaying(OutboundInterceptor):
-    def __init__(self, next_interceptor: OutboundInterceptor, swarm: Batch) -> None:
-        super().__init__(next_interceptor)
-        self._swarm = swarm
-
-    @override
-    async def signal_workflow(self, input: SignalWorkflowInput) -> None:
-        await self._swarm.resume()
-        await swarms.handle_of(self._swarm.env.client, self._swarm.id).result()
-        await super().signal_workflow(input)
-
-
-@pytest.mark.parametrize(("retry", "captured"), [(True, [6_700, 6_700]), (False, [6_700])])
-async def test_a_swarm_is_resumed_although_it_ends_just_after_its_status_was_read(
-    saga_env: DemoEnv, retry: bool, captured: list[int]
-) -> None:
-    await saga_env.world.fault("payments.capture", "decline", times=1)
-    swarm = batch(saga_env, orders(2), concurrency=1, stop_after=StopAfter(lines=1))
+    swarm = batch(replace(saga_env, client=Client(**config)), orders(2), concurrency=1)
     await swarm.start()
-    await swarm.watch_to_end()
-    config = saga_env.client.config()
-    config["interceptors"] = [*config["interceptors"], LateSignals(swarm)]
-    late = replace(swarm, env=replace(saga_env, client=Client(**config)))
+    await check_against_world(swarm, *await swarm.watch_to_end())
 
-    has_lines_left = await late.resume(retry=retry)
 
-    await swarms.handle_of(saga_env.client, swarm.id).result()
-    assert has_lines_left is retry
-    assert list((await captured_by_saga(saga_env.world)).values()) == captured
+async def test_a_running_batch_gets_another_concurrency_and_its_watcher_stays(saga_env: DemoEnv) -> None:
+    slow = await saga_env.world.fault("payments.authorize", "slow", nth=1, delay_s=3)
+    swarm = batch(saga_env, orders(4), concurrency=1)
+    await swarm.start()
+    watching = asyncio.create_task(swarm.watch_to_end())
+    await until(lambda: saga_env.world.fired(slow))
+
+    await swarms.resume(saga_env.client, swarm.id, changes={"concurrency": 4})
+
+    status, ended = await watching
+    await check_against_world(swarm, status, ended)
+    assert (await swarms.handle_of(saga_env.client, swarm.id).result()).settings.concurrency == 4
 
 
 async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: DemoEnv) -> None:
@@ -413,27 +346,27 @@ async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_e
         PageRef(workflow_id=stored.pages[0].workflow_id, first=before),
     )
     ended = EndedAttempts([*range(before)], [1] * before, [Ending.COMMITTED] * before)
-    state = swarm.state.model_copy(
-        update={
-            "batch": BatchRef(id=swarm.id, lines=MAX_LINES, pages=refs),
-            "next": before,
-            "ended": ended,
-            "lines_per_run": 1,
-            "concurrency": 2,
-        }
+    state = SwarmState(
+        batch=BatchRef(id=swarm.id, lines=MAX_LINES, pages=refs),
+        settings=swarm.settings.model_copy(update={"lines_per_run": 1, "concurrency": 1}),
+        next=before,
+        ended=ended,
     )
-    await saga_env.client.start_workflow(Swarm.run, state, id=f"{SWARM}{swarm.id}", task_queue=saga_env.task_queue)
-    status, seen = await swarm.watch_to_end()
+    end = await saga_env.client.execute_workflow(
+        Swarm.run, state, id=f"{SWARM}{swarm.id}", task_queue=saga_env.task_queue
+    )
 
-    assert status.states == {Ending.COMMITTED: MAX_LINES - 1, Ending.COMPENSATED: 1}
-    assert Counter(one.place for one in seen) == Counter(range(MAX_LINES))
+    assert status_of(end).states == {Ending.COMMITTED: MAX_LINES - 1, Ending.COMPENSATED: 1}
+    assert Counter(one.place for one in end.ended) == Counter(range(MAX_LINES))
     assert (await saga_env.world.operations()).count("payments.capture") == 2
 
 
 async def test_a_batch_has_a_limited_number_of_attempts(saga_env: DemoEnv) -> None:
     swarm = batch(saga_env, orders(1))
     ended = EndedAttempts([0] * MAX_ATTEMPTS, [*range(1, MAX_ATTEMPTS + 1)], [Ending.COMPENSATED] * MAX_ATTEMPTS)
-    state = swarm.state.model_copy(update={"next": 1, "ended": ended})
+    ref, pages = split_into_pages(swarm.id, swarm.lines)
+    await store_pages(saga_env.client, pages, task_queue=saga_env.task_queue)
+    state = SwarmState(batch=ref, settings=swarm.settings, next=1, ended=ended)
     await saga_env.client.execute_workflow(Swarm.run, state, id=f"{SWARM}{swarm.id}", task_queue=saga_env.task_queue)
 
     with pytest.raises(SwarmConflict, match="would have 300,001 attempts at its lines, but the limit is 300,000"):
@@ -443,7 +376,7 @@ async def test_a_batch_has_a_limited_number_of_attempts(saga_env: DemoEnv) -> No
 async def test_an_unknown_batch_is_reported(saga_env: DemoEnv) -> None:
     with pytest.raises(NoSuchSwarm, match="batch 'nobody' is unknown"):
         await swarms.status(saga_env.client, "nobody")
-    with pytest.raises(NoSuchSwarm, match="batch 'nobody' is not running"):
+    with pytest.raises(NoSuchSwarm, match="batch 'nobody' is unknown"):
         await swarms.cancel(saga_env.client, "nobody", "why not")
 
 

@@ -199,7 +199,7 @@ async def order_with_four_eyes(page: Page, served: Served) -> None:
         await expect(page.locator(".answer, .approval").last).to_contain_text("Say yes" if text != "yes" else "capture")
     await expect(page.locator(".approval")).to_contain_text("another person must approve it")
     await expect(page.get_by_role("button", name="Approve")).to_have_count(0)
-    (waiting,) = [one for one in await pending_approvals(served.client) if one.id.startswith(session)]
+    (waiting,) = [one for one in (await pending_approvals(served.client)).requests if one.id.startswith(session)]
     with pytest.raises(NotApprovable, match="another person"):
         await decide_approval(served.client, waiting.id, granted=True, by="owner")
     await decide_approval(served.client, waiting.id, granted=True, by="grace")
