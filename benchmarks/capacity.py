@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +29,6 @@ from countermand.saga.locks.service import LocksWorkflow, shard_of
 from countermand.saga.locks.table import Release, Request
 from countermand.saga.model.retries import APPEND
 from countermand.saga.policy.daily_limits import LimitsInput, Reservation, reserve
-from countermand.saga.records.statements import write
 from countermand.saga.records.store import prepare
 
 CLIENTS = 8
@@ -76,10 +74,10 @@ async def appends(client: Client, history: WorkflowHistory, log: AuditLog, times
     entries, closed = await client.data_converter.decode(given, [SagaEntries, ClosedSaga])
     closings = [await prepare(client, closed.model_copy(update={"id": uuid.uuid4().hex})) for _ in range(times)]
 
-    def append(number: int) -> object:
-        return log.append(closings[number].saga.id, entries.entries, partial(write, closings[number]))
+    def append(number: int) -> Awaitable[object]:
+        return asyncio.wrap_future(log.submit(closings[number].saga.id, entries.entries, closings[number]))
 
-    return await per_second(partial(asyncio.to_thread, append), times)
+    return await per_second(append, times)
 
 
 async def reservations(client: Client, queue: str, times: int) -> float:

@@ -26,7 +26,7 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
 from countermand.saga.records.listing import search_sagas
-from countermand.saga.records.statements import write
+from countermand.saga.records.statements import Closing
 from countermand.saga.records.store import Records, prepare
 from countermand.saga.storage.database import open_database, writing
 from countermand.testing.servers import temporal_local
@@ -74,7 +74,7 @@ async def client_with(total: int, temporal: Client, file: Path) -> Client:
     )
     with writing(engine) as connection:
         for number in range(total):
-            write(await prepare(client, order(number, total)), connection, number)
+            Closing.write_all({number: await prepare(client, order(number, total))}, connection)
     return client
 
 

@@ -74,6 +74,10 @@ class Access:
         return [function for function in (self.read, self.write, self.delete, self.sets) if function]
 
 
+NO_SUCH_OBJECT = "its object does not exist"
+"""Why an update is refused if its ``read`` finds nothing."""
+
+
 class Reading(NamedTuple):
     """What one call of ``read`` has found.
 

@@ -37,6 +37,7 @@ from countermand.tools.functions import Callback, Function, arguments_of, values
 from countermand.tools.objects import (
     ABSENT,
     LEAVE_OUT,
+    NO_SUCH_OBJECT,
     OF_CALL,
     WHOLE,
     Access,
@@ -113,7 +114,7 @@ class _Restorer:
         if reading.fields is None:
             if self._delete is None:
                 advice = "if the call may create it, declare delete="
-                raise ToolRefused(for_developer("its object does not exist", advice))
+                raise ToolRefused(for_developer(NO_SUCH_OBJECT, advice))
         elif problem := self._why_not_restorable(reading, args):
             raise ToolRefused(for_developer("it could not be undone", problem))
         return Snapshot(before=reading.fields, version=reading.version)

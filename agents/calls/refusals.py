@@ -27,6 +27,7 @@ from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.model.wording import as_one_line, without_detail
 from countermand.saga.policy.ownership import named_ids
 from countermand.tools.declaration import Declaration
+from countermand.tools.objects import NO_SUCH_OBJECT
 
 _PARTS_OF_ID = re.compile(r"^-|\d+|[^\W\d_]+")
 """An id's sign, numbers and words. They stay apart, so that 1/12 differs from 11/2."""
@@ -98,7 +99,9 @@ def _can_replace(success: Entry, refusal: Entry, already_replaced: Sequence[Entr
     if not all(earlier.identity in refusal.after for earlier in already_replaced):
         return False
 
-    is_correction = refusal.identity in success.corrects and refusal.ids <= success.ids
+    # A name under which ``read`` has found nothing is no valid id, but more likely a typo.
+    names_other_object = not refusal.ids <= success.ids and NO_SUCH_OBJECT not in refusal.refusal
+    is_correction = refusal.identity in success.corrects and not names_other_object
     is_alternative = refusal.differences(success) <= success.may_differ
     return is_correction or is_alternative or refusal.has_invalid_id
 

@@ -50,7 +50,7 @@ _FIXES = {
     "probe": "{}: declare probe=, so that a lost answer needs no person",
     "sets": "{}: declare sets=, so that the change of a call without an answer is recognized",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
-    "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
+    "undo": "{}: repair undo= or write=, which leaves the call's effect; an undo by key needs that key to be sent",
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
     "erases": "{}: its undo erases a person's change: declare it restorable, or pass a read= that shows this change",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",

@@ -1,7 +1,11 @@
 """Appends to the audit log. ``chain.py`` explains its receipts, leaves and heads.
 
-An append is one transaction, which adds a saga's entries, their receipt, the tree's new nodes and a signed head. The
-head is then published outside the database, where a later change of the database can't reach it.
+An append adds a saga's entries, their receipt, the tree's new nodes and a signed head. The head is then published
+outside the database, where a later change of the database can't reach it.
+
+All processes append under one lock, which a transaction holds for some fifteen round trips to the database. So a
+process uses *group commit*: the appends that arrive during one of its transactions are all written by the next, with
+the same number of round trips.
 
 Appends run as Temporal activities, which are retried. So if the log already has these entries for this saga, an append
 returns their receipt and writes nothing.
@@ -12,16 +16,20 @@ import os
 import secrets
 import shlex
 import subprocess
-import threading
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, Self
 
 from pydantic import ValidationError
 from sqlalchemy import Connection, bindparam, delete, func, insert, select
+from sqlalchemy.exc import OperationalError
 
 from countermand.saga.audit.chain import (
+    Node,
     Receipt,
     RecordSeal,
     TreeHead,
@@ -53,7 +61,7 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, truncate_journal, writing
 
 _SALT_BYTES = 32
-_SALT = select(SaltRow.salt).filter_by(saga=bindparam("saga"))
+_SALTS = select(SaltRow.saga, SaltRow.salt).where(SaltRow.saga.in_(bindparam("sagas", expanding=True)))
 
 LOG_FILE = "audit.db"
 SALTS_FILE = "audit-salts.db"
@@ -62,12 +70,16 @@ HEADS_FILE = "audit-heads.jsonl"
 
 RECORD_RETENTION = timedelta(days=180)
 
-# Appends run one at a time, and building a statement takes as long as running it.
-_RECEIPTS = select(ReceiptRow.content, ReceiptRow.body).filter_by(saga=bindparam("saga")).order_by(ReceiptRow.n)
-_SIZE = select(func.max(HeadRow.size))
+_LARGEST_GROUP = 100
+"""The most appends in one transaction, for which all other processes wait."""
 
-RecordWriter = Callable[[Connection, int], RecordSeal]
-"""Writes a saga's record in the receipt's transaction, given its leaf number, and returns the seal to sign."""
+# These are built once, because building a statement takes as long as running it.
+_RECEIPTS = (
+    select(ReceiptRow.saga, ReceiptRow.content, ReceiptRow.body)
+    .where(ReceiptRow.saga.in_(bindparam("sagas", expanding=True)))
+    .order_by(ReceiptRow.n)
+)
+_SIZE = select(func.max(HeadRow.size))
 
 WITNESS_TIMEOUT = 10
 """How long the witness command may run, in seconds."""
@@ -90,16 +102,17 @@ class Salts:
     def find(self, saga_id: str) -> bytes | None:
         """The saga's salt; None if it never had one, or if that was deleted."""
         with self._engine.connect() as connection:
-            return connection.scalar(_SALT, {"saga": saga_id})
+            found = connection.execute(_SALTS, {"sagas": [saga_id]}).first()
+        return found.salt if found else None
 
-    def get_or_create(self, saga_id: str) -> bytes:
-        """The saga's salt; concurrent callers get the same one."""
+    def get_or_create(self, saga_ids: Collection[str]) -> dict[str, bytes]:
+        """The salt of each saga; concurrent callers get the same ones."""
         with writing(self._engine) as connection:
-            known = connection.scalar(_SALT, {"saga": saga_id})
-            if known is None:
-                known = secrets.token_bytes(_SALT_BYTES)
-                connection.execute(insert(SaltRow), {"saga": saga_id, "salt": known})
-            return known
+            known = {row.saga: row.salt for row in connection.execute(_SALTS, {"sagas": [*saga_ids]})}
+            new = {saga_id: secrets.token_bytes(_SALT_BYTES) for saga_id in saga_ids if saga_id not in known}
+            if new:
+                connection.execute(insert(SaltRow), [{"saga": saga_id, "salt": salt} for saga_id, salt in new.items()])
+        return known | new
 
     def forget(self, saga_id: str) -> bool:
         """Delete the saga's salt. Returns whether it had one."""
@@ -113,25 +126,55 @@ class Salts:
         self._engine.dispose()
 
 
-class _Written(NamedTuple):
-    """The result of an append. ``head`` is None if the log had the entries already."""
+class Record(Protocol):
+    """A saga's record, which is written in the transaction of its receipt."""
 
-    receipt: Receipt
+    @classmethod
+    def write_all(cls, records: Mapping[int, Self], connection: Connection) -> dict[int, RecordSeal]:
+        """Write the records of different sagas, given by their receipts' leaves. Returns the seals to sign."""
+        ...
+
+
+@dataclass(frozen=True)
+class _Append:
+    """An append that waits for its transaction."""
+
+    entries: SagaEntries
+    record: Record | None
+    receipt: Future[Receipt] = field(default_factory=Future[Receipt])
+
+    @property
+    def saga_id(self) -> str:
+        return self.entries.saga_id
+
+
+class _Salted(NamedTuple):
+    """The entries of an append as the log stores them, with their digests."""
+
+    append: _Append
+    bodies: list[bytes]
+    digests: list[str]
+
+
+class _Written(NamedTuple):
+    """The receipts of a group by their sagas. ``head`` is None if the log had all the entries already."""
+
+    receipts: dict[str, Receipt]
     head: TreeHead | None = None
     log_id: LogId | None = None
 
 
 class AuditLog:
-    """Writes to a log. Several processes may write to the same log; their appends run one at a time.
+    """Writes to a log. Several processes may write to the same log; their transactions run one at a time.
 
     Args:
         where: Path (SQLite) or SQLAlchemy URL. Created if it does not exist.
         salts: The sagas' salts.
         signer: Signs receipts and heads.
         keyring: File with the earlier keys, whose receipts sign older records.
-        heads: File to publish each head to, ideally on storage that this process can only append to.
+        heads: File that gets each transaction's last head, ideally on storage that this process can only append to.
         watermarks: Where this machine keeps the newest head, by which it notices a log that has gone back in time.
-        witness: A command that receives each head on its standard input.
+        witness: A command that receives each such head on its standard input.
         record_retention: How long the records of closed sagas are kept in its database; the log itself is forever.
     """
 
@@ -155,8 +198,8 @@ class AuditLog:
         self._keyring = keyring
         self._heads = heads
         self._witness = witness
-        # SQLite's own way to wait for another writer is to sleep and try again, for seconds if there are many.
-        self._append_lock = threading.Lock()
+        self._waiting: deque[_Append] = deque()
+        self._writer = ThreadPoolExecutor(1, "countermand-audit")
 
     @classmethod
     def in_folder(
@@ -190,94 +233,165 @@ class AuditLog:
             record_retention=record_retention,
         )
 
-    def append(self, saga_id: str, entries: Sequence[Entry], record: RecordWriter | None = None) -> Receipt:
+    def append(self, saga_id: str, entries: Sequence[Entry], record: Record | None = None) -> Receipt:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
-        receipt, an amendment that refers to the previous one. ``record`` writes the saga's record in the same
-        transaction.
+        receipt, an amendment that refers to the previous one. ``record`` is written in the same transaction.
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
             LogBehind: The log has gone back in time. An append would fork it, unless it declares the restore.
             AuditError: The database is unavailable, or a part of the log is missing.
         """
-        batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
-        with self._append_lock:
-            written = self._write(batch, record)
-            # A repeated append has written nothing, so it has no head to keep or to publish.
-            if self.watermarks and written.log_id and written.head:
-                self.watermarks.advance(written.log_id, written.head)
-        if written.head is not None:
-            self._publish(written.head)
-        return written.receipt
+        return self.submit(saga_id, entries, record).result()
+
+    def submit(self, saga_id: str, entries: Sequence[Entry], record: Record | None = None) -> Future[Receipt]:
+        """Begin an ``append`` without waiting for it. The future has its receipt once that is durable, or its error."""
+        append = _Append(SagaEntries(saga_id=saga_id, entries=tuple(entries)), record)
+        self._waiting.append(append)
+        # Each task takes at least one waiting append, so none is left over. Most find that an earlier task took theirs.
+        self._writer.submit(self._commit_next_group)
+        return append.receipt
 
     def trusted_keys(self) -> Keyring:
         """The keys whose receipts this process trusts. Reads a file."""
         return trusted_keys(self._keyring, self._signer)
 
     def close(self) -> None:
-        """Close the connections."""
+        """Finish the appends that have begun, and close the connections."""
+        self._writer.shutdown()
         self.engine.dispose()
         self._salts.close()
 
-    def _write(self, batch: SagaEntries, record: RecordWriter | None) -> _Written:
-        """Write a saga's entries, unless the log has them."""
-        saga_id = batch.saga_id
-        salt = self._salts.get_or_create(saga_id)
-        bodies = [serialize_entry(entry, salt) for entry in batch.entries]
-        digests = [sha256(body) for body in bodies]
-        content = content_hash(digests)
+    def _commit_next_group(self) -> None:
+        """Take the oldest waiting appends, at most one of each saga, and write them."""
+        group: dict[str, _Append] = {}
+        while self._waiting and len(group) < _LARGEST_GROUP and self._waiting[0].saga_id not in group:
+            append = self._waiting.popleft()
+            if append.receipt.set_running_or_notify_cancel():
+                group[append.saga_id] = append
+        if group:
+            self._commit([*group.values()])
+
+    def _commit(self, group: Sequence[_Append]) -> None:
+        """Write a group, and give each of its callers a receipt or an error."""
+        try:
+            written = self._write(group)
+            if written.head is not None:
+                self._publish(written.head, written.log_id)
+        except Exception as error:  # noqa: BLE001 - the callers get it
+            # One append may be at fault. An outage of the database, however, would only be waited for again.
+            is_outage = isinstance(error.__cause__, OperationalError)
+            for append in group:
+                if len(group) == 1 or is_outage:
+                    append.receipt.set_exception(error)
+                else:
+                    self._commit([append])
+        else:
+            for append in group:
+                append.receipt.set_result(written.receipts[append.saga_id])
+
+    def _write(self, group: Sequence[_Append]) -> _Written:
+        """Write the entries of a group in one transaction, except those that the log has."""
+        saga_ids = [append.saga_id for append in group]
+        salts = self._salts.get_or_create(saga_ids)
+        salted = [_salted(append, salts[append.saga_id]) for append in group]
 
         with writing(self.engine) as connection:
             # A log that has lost receipts accepts only the entry that declares its restore.
-            if self.watermarks is not None and saga_id != RESTORES:
+            if self.watermarks is not None and saga_ids != [RESTORES]:
                 self.watermarks.check(connection)
 
-            earlier_receipts = connection.execute(_RECEIPTS, {"saga": saga_id}).all()
-            for earlier in earlier_receipts:
-                if earlier.content == content:
-                    return _Written(Receipt.model_validate_json(earlier.body))
+            # By saga, the body of each earlier receipt by its content hash, the oldest first.
+            earlier = defaultdict[str, dict[str, str]](dict)
+            for saga_id, content, body in connection.execute(_RECEIPTS, {"sagas": saga_ids}):
+                earlier[saga_id][content] = body
 
-            now = datetime.now(UTC)
-            leaf = connection.scalar(_SIZE) or 0
-            n = len(earlier_receipts) + 1
-            previous = sha256(earlier_receipts[-1].body.encode()) if earlier_receipts else None
-            # The record is written first, because the receipt signs its seal.
-            seal = record(connection, leaf) if record else None
-            receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seal)
+            receipts: dict[str, Receipt] = {}
+            new: list[_Salted] = []
+            for each in salted:
+                if body := earlier[each.append.saga_id].get(content_hash(each.digests)):
+                    receipts[each.append.saga_id] = Receipt.model_validate_json(body)
+                else:
+                    new.append(each)
+            if not new:
+                return _Written(receipts)
 
-            receipt_body = canonical_json(receipt)
-            row = {"leaf": leaf, "saga": saga_id, "n": n, "content": content, "body": receipt_body.decode()}
-            connection.execute(insert(ReceiptRow), row)
-            entry_rows = [{"leaf": leaf, "seq": seq, "body": body.decode()} for seq, body in enumerate(bodies, start=1)]
-            connection.execute(insert(EntryRow), entry_rows)
-
-            head = self._add_leaf(connection, leaf, leaf_hash(receipt_body), now)
-            # A log is identified by its first leaf, which this very append may have added.
+            added, head = self._add_receipts(connection, new, earlier)
+            # A log is identified by its first leaf, which this very group may have added.
             log_id = self.watermarks.identify(connection) if self.watermarks else None
-            return _Written(receipt, head, log_id)
+            return _Written(receipts | added, head, log_id)
 
-    def _publish(self, head: TreeHead) -> None:
+    def _add_receipts(
+        self, connection: Connection, new: Sequence[_Salted], earlier: Mapping[str, Mapping[str, str]]
+    ) -> tuple[dict[str, Receipt], TreeHead]:
+        """Store entries with their records and receipts as the next leaves. Returns the receipts and the last head."""
+        now = datetime.now(UTC)
+        first_leaf = connection.scalar(_SIZE) or 0
+        by_leaf = dict(enumerate(new, start=first_leaf))
+        # The records are written first, because the receipts sign their seals.
+        records = {leaf: each.append.record for leaf, each in by_leaf.items() if each.append.record is not None}
+        seals = next(iter(records.values())).write_all(records, connection) if records else {}
+
+        receipts: dict[str, Receipt] = {}
+        receipt_rows: list[dict[str, object]] = []
+        entry_rows: list[dict[str, object]] = []
+        hashes: list[bytes] = []
+        for leaf, (append, bodies, digests) in by_leaf.items():
+            saga_id = append.saga_id
+            earlier_bodies = [*earlier[saga_id].values()]
+            n = len(earlier_bodies) + 1
+            previous = sha256(earlier_bodies[-1].encode()) if earlier_bodies else None
+            receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seals.get(leaf))
+            receipts[saga_id] = receipt
+
+            signed = canonical_json(receipt)
+            hashes.append(leaf_hash(signed))
+            content = content_hash(digests)
+            receipt_rows.append({"leaf": leaf, "saga": saga_id, "n": n, "content": content, "body": signed.decode()})
+            entry_rows += [
+                {"leaf": leaf, "seq": seq, "body": body.decode()} for seq, body in enumerate(bodies, start=1)
+            ]
+
+        connection.execute(insert(ReceiptRow), receipt_rows)
+        connection.execute(insert(EntryRow), entry_rows)
+        return receipts, self._add_leaves(connection, first_leaf, hashes, now)
+
+    def _add_leaves(self, connection: Connection, first_leaf: int, hashes: Sequence[bytes], now: datetime) -> TreeHead:
+        """Add leaves to the stored tree, and sign and store a head for each. Returns the last head."""
+        # The subtrees that make up the old tree are all that the new nodes and the new roots are computed from.
+        stored = fetch_nodes(connection, nodes_of((0, first_leaf)))
+        new: dict[Node, bytes] = {}
+
+        def lookup(node: Node) -> bytes:
+            return new[node] if node in new else stored(node)
+
+        heads: list[TreeHead] = []
+        for leaf, hashed in enumerate(hashes, start=first_leaf):
+            new.update(completed_by(leaf, hashed, lookup))
+            heads.append(sign_head(leaf + 1, range_hash((0, leaf + 1), lookup), time=now, signer=self._signer))
+
+        nodes = [{"level": level, "index": index, "hash": value} for (level, index), value in new.items()]
+        connection.execute(insert(NodeRow), nodes)
+        connection.execute(
+            insert(HeadRow), [{"size": head.size, "body": canonical_json(head).decode()} for head in heads]
+        )
+        return heads[-1]
+
+    def _publish(self, head: TreeHead, log_id: LogId | None) -> None:
+        """Keep a group's last head outside the database. It covers all of the group's leaves."""
+        if self.watermarks and log_id:
+            self.watermarks.advance(log_id, head)
         if self._heads is not None:
             publish_head(self._heads, head)
         if self._witness:
             show_to_witness(self._witness, head)
 
-    def _add_leaf(self, connection: Connection, leaf: int, hashed: bytes, now: datetime) -> TreeHead:
-        """Add a leaf to the stored tree, and sign and store the tree's new head."""
-        # The subtrees that make up the old tree are all that the new nodes and the new root are computed from.
-        stored = fetch_nodes(connection, nodes_of((0, leaf)))
-        new = dict(completed_by(leaf, hashed, stored))
-        connection.execute(
-            insert(NodeRow),
-            [{"level": level, "index": index, "hash": value} for (level, index), value in new.items()],
-        )
 
-        root = range_hash((0, leaf + 1), lambda node: new[node] if node in new else stored(node))
-        head = sign_head(leaf + 1, root, time=now, signer=self._signer)
-        connection.execute(insert(HeadRow), {"size": head.size, "body": canonical_json(head).decode()})
-        return head
+def _salted(append: _Append, salt: bytes) -> _Salted:
+    bodies = [serialize_entry(entry, salt) for entry in append.entries.entries]
+    return _Salted(append, bodies, [sha256(body) for body in bodies])
 
 
 # Published tree heads: a file that the log's writer can only append to reveals truncation, rollback and forks.

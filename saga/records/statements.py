@@ -13,7 +13,8 @@ that a list reads little more than the rows that it returns.
 """
 
 import secrets
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, TypeVarTuple
 
@@ -36,10 +37,10 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 _COUNTED_BY = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
 
 # These are built once: each append runs them, and building a statement takes as long as running it.
-_FIND_RECORD = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).filter_by(
-    saga=bindparam("saga"), execution=bindparam("execution")
+_FIND_RECORDS = select(RecordRow.saga, RecordRow.execution, RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(
+    RecordRow.saga.in_(bindparam("sagas", expanding=True))
 )
-_ADD_RECORD = insert(RecordRow).returning(RecordRow.id)
+_ADD_RECORDS = insert(RecordRow).returning(RecordRow.saga, RecordRow.id, RecordRow.decided, *_COUNTED_BY)
 # In an UPDATE, SQLAlchemy reserves the columns' own names for the parameters of SET.
 _ADD_TO_COUNT = (
     update(CountRow)
@@ -63,6 +64,19 @@ class _Record(NamedTuple):
     state: str
     failed_tool: str
 
+    @property
+    def counted_as(self) -> "_CountKey":
+        return _CountKey(self.tenant, self.started // HOUR, self.state, self.failed_tool)
+
+
+class _CountKey(NamedTuple):
+    """The primary key of a ``CountRow``."""
+
+    tenant: str
+    hour: int
+    state: str
+    failed_tool: str
+
 
 class Closing(NamedTuple):
     """A closed saga, ready to be written: its search terms, its sealed line and body, and its claims."""
@@ -73,81 +87,93 @@ class Closing(NamedTuple):
     body: bytes
     claims: tuple[Claim, ...]
 
+    @classmethod
+    def write_all(cls, records: Mapping[int, "Closing"], connection: Connection) -> dict[int, RecordSeal]:
+        """Add closings of different sagas to their records. Returns the seal that the receipt at each leaf must sign.
+
+        The number of statements does not grow with the number of sagas, except for claims and for later closings.
+        """
+        found = _find_records([closing.saga for closing in records.values()], connection)
+        added = _add_records([closing.saga for closing in records.values() if closing.saga.id not in found], connection)
+        counts = Counter(record.counted_as for record in added.values())
+
+        stored: list[tuple[StoredClosing, _Record]] = []
+        term_rows: list[dict[str, object]] = []
+        for leaf, closing in records.items():
+            record = found.get(closing.saga.id) or added[closing.saga.id]
+            new_terms = closing.terms
+            if closing.saga.id in found:
+                new_terms = new_terms.difference(connection.scalars(select(TermRow.term).filter_by(record=record.id)))
+                counts[record.counted_as] -= 1
+                counts[_update_record(record, closing.saga, connection).counted_as] += 1
+            columns = {"record": record.id, "tenant": record.tenant, "started": record.started}
+            term_rows += [{**columns, "term": term} for term in new_terms]
+            stored.append((_stored_closing(closing, record, leaf), record))
+            for claim in closing.claims:
+                restore_claim(claim, connection)
+
+        connection.execute(insert(ClosingRow), [_row_of(closing, record) for closing, record in stored])
+        if term_rows:
+            connection.execute(insert(TermRow), term_rows)
+        _change_counts(counts, connection)
+        return {closing.leaf: closing.seal for closing, _ in stored}
+
 
 def microseconds(time: datetime) -> int:
     """Convert a time to microseconds since the epoch, as the tables store it."""
     return (time - EPOCH) // timedelta(microseconds=1)
 
 
-def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
-    """Add a closing to its saga's record, and return the seal that the audit receipt at ``leaf`` must sign."""
-    saga = closing.saga
-    found = connection.execute(_FIND_RECORD, {"saga": saga.id, "execution": _execution_of(saga)}).first()
-    if found is None:
-        record = _add_record(saga, connection)
-        new_terms = closing.terms
-    else:
-        record = _Record(*found)
-        known_terms = connection.scalars(select(TermRow.term).filter_by(record=record.id))
-        new_terms = closing.terms.difference(known_terms)
-        _update_record(record, saga, connection)
-
-    stored = _add_closing(closing, record, connection, leaf)
-    for claim in closing.claims:
-        restore_claim(claim, connection)
-    if new_terms:
-        columns = {"record": record.id, "tenant": record.tenant, "started": record.started}
-        connection.execute(insert(TermRow), [{**columns, "term": term} for term in new_terms])
-    return stored.seal
-
-
 def _execution_of(saga: ClosedSaga) -> str:
     return saga.steps[0].call.execution
 
 
-def _add_record(saga: ClosedSaga, connection: Connection) -> _Record:
-    """Create and count the record of a saga that closes for the first time."""
-    tenant = saga.principal.tenant
-    failed_tool = saga.failed_tool or ""
-    started = microseconds(saga.started)
-    decided = microseconds(saga.decided)
-    columns = {
-        "saga": saga.id,
-        "execution": _execution_of(saga),
-        "tenant": tenant,
-        "account": saga.principal.user,
-        "state": saga.state,
-        "failed_tool": failed_tool,
-        "started": started,
-        "decided": decided,
-    }
-    record_id = connection.scalars(_ADD_RECORD, columns).one()
-
-    record = _Record(record_id, decided, tenant, started, saga.state, failed_tool)
-    _change_count(record, +1, connection)
-    return record
+def _find_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _Record]:
+    """The records of those sagas that have closed before, by their ids."""
+    executions = {saga.id: _execution_of(saga) for saga in sagas}
+    rows = connection.execute(_FIND_RECORDS, {"sagas": [*executions]})
+    return {row.saga: _Record(*row[2:]) for row in rows if row.execution == executions[row.saga]}
 
 
-def _update_record(record: _Record, saga: ClosedSaga, connection: Connection) -> None:
-    """Give a record the state in which its saga has closed again, and move the record to that state's count."""
+def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _Record]:
+    """Create the records of sagas that close for the first time, and return them by their ids."""
+    if not sagas:
+        return {}
+    rows = [
+        {
+            "saga": saga.id,
+            "execution": _execution_of(saga),
+            "tenant": saga.principal.tenant,
+            "account": saga.principal.user,
+            "state": saga.state,
+            "failed_tool": saga.failed_tool or "",
+            "started": microseconds(saga.started),
+            "decided": microseconds(saga.decided),
+        }
+        for saga in sagas
+    ]
+    return {row.saga: _Record(*row[1:]) for row in connection.execute(_ADD_RECORDS, rows)}
+
+
+def _update_record(record: _Record, saga: ClosedSaga, connection: Connection) -> _Record:
+    """Give a record the state in which its saga has closed again, and return it."""
     decided = microseconds(saga.decided)
     if decided < record.decided:
         # The append of an earlier closing was retried, and arrives after that of a later closing.
-        return
+        return record
 
     # A later closing, as by the residuals workflow, may not name the tool that caused the rollback.
     failed_tool = saga.failed_tool or record.failed_tool
     statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
     connection.execute(statement.filter_by(id=record.id))
-    _change_count(record, -1, connection)
-    _change_count(record._replace(state=saga.state, failed_tool=failed_tool), +1, connection)
+    return record._replace(state=saga.state.value, failed_tool=failed_tool, decided=decided)
 
 
-def _add_closing(closing: Closing, record: _Record, connection: Connection, leaf: int) -> StoredClosing:
-    """Insert a closing's row, and return all that its seal covers, which includes some of the record's columns."""
+def _stored_closing(closing: Closing, record: _Record, leaf: int) -> StoredClosing:
+    """All that a closing's seal covers, which includes some of its record's columns."""
     saga = closing.saga
     indexed = Indexed(terms=tuple(sorted(closing.terms)), claims=tuple(claim.action for claim in closing.claims))
-    stored = StoredClosing(
+    return StoredClosing(
         leaf=leaf,
         saga=saga.id,
         execution=_execution_of(saga),
@@ -162,7 +188,10 @@ def _add_closing(closing: Closing, record: _Record, connection: Connection, leaf
         line=closing.line,
         body=closing.body,
     )
-    columns = {
+
+
+def _row_of(stored: StoredClosing, record: _Record) -> dict[str, object]:
+    return {
         "record": record.id,
         "leaf": stored.leaf,
         "decided": stored.decided,
@@ -172,8 +201,6 @@ def _add_closing(closing: Closing, record: _Record, connection: Connection, leaf
         "line": stored.line,
         "body": stored.body,
     }
-    connection.execute(insert(ClosingRow), columns)
-    return stored
 
 
 def remove(records: Collection[int], connection: Connection) -> None:
@@ -181,8 +208,8 @@ def remove(records: Collection[int], connection: Connection) -> None:
     is_removed = RecordRow.id.in_(records)
 
     counted_rows = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(is_removed)
-    for row in connection.execute(counted_rows).all():
-        _change_count(_Record(*row), -1, connection)
+    removed = Counter(_Record(*row).counted_as for row in connection.execute(counted_rows))
+    _change_counts({key: -sagas for key, sagas in removed.items()}, connection)
 
     # A claim is written before its saga has a record, so it refers to the saga and not to the record's id.
     executions = select(RecordRow.saga, RecordRow.execution).where(is_removed)
@@ -194,22 +221,20 @@ def remove(records: Collection[int], connection: Connection) -> None:
     connection.execute(delete(RecordRow).where(is_removed))
 
 
-def _change_count(record: _Record, change: int, connection: Connection) -> None:
-    """Add ``change`` to the number of records that have this record's tenant, hour, state and failed tool."""
-    group = {
-        "tenant": record.tenant,
-        "hour": record.started // HOUR,
-        "state": record.state,
-        "failed_tool": record.failed_tool,
-    }
-    parameters = {f"of_{column}": value for column, value in group.items()}
-    updated = connection.execute(_ADD_TO_COUNT, {**parameters, "change": change})
+def _change_counts(changes: Mapping[_CountKey, int], connection: Connection) -> None:
+    """Add to the numbers of records by tenant, hour, state and failed tool."""
+    for key, change in changes.items():
+        if not change:
+            continue
+        group = key._asdict()
+        parameters = {f"of_{column}": value for column, value in group.items()}
+        updated = connection.execute(_ADD_TO_COUNT, {**parameters, "change": change})
 
-    if updated.rowcount == 0:
-        connection.execute(insert(CountRow).values(**group, sagas=change))
-    elif change < 0:
-        # This deletes the group's row only if the record was its last.
-        connection.execute(delete(CountRow).filter_by(**group, sagas=0))
+        if updated.rowcount == 0:
+            connection.execute(insert(CountRow).values(**group, sagas=change))
+        elif change < 0:
+            # This deletes the group's row only if its last record is gone.
+            connection.execute(delete(CountRow).filter_by(**group, sagas=0))
 
 
 def owned_by(scope: Principal) -> list[ColumnElement[bool]]:

@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import NamedTuple, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, Row, Select, select
@@ -43,7 +42,7 @@ from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, statements
 from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of
 from countermand.saga.records.sealing import envelope_of, place_of, seal, unseal
-from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by, write
+from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
 ColumnsT = TypeVarTuple("ColumnsT")
@@ -423,15 +422,15 @@ async def append_closed(
 
     ``closed`` is None if the saga gets no record. ``task_queue`` and ``build`` say where the closing workflow ran.
     """
-    write_record = None
+    closing = None
     if closed is not None:
         steps = [await _with_full_payloads(client, step) for step in closed.steps]
         # Revocations select committed and kept sagas by the build that made their calls. Any other closing may come
         # from a later workflow, on another build.
         build_of_calls = build if closed.state in LASTING else ""
         closed = closed.model_copy(update={"steps": tuple(steps), "task_queue": task_queue, "build": build_of_calls})
-        write_record = partial(write, await prepare(client, closed))
-    return await asyncio.to_thread(log.append, entries.saga_id, entries.entries, write_record)
+        closing = await prepare(client, closed)
+    return await asyncio.wrap_future(log.submit(entries.saga_id, entries.entries, closing))
 
 
 async def _with_full_payloads(client: Client, step: RecordedStep) -> RecordedStep:

@@ -158,6 +158,20 @@ def test_an_update_of_another_object_is_no_correction(
     assert {seat: fields["name"] for seat, fields in seats.items()} == expected
 
 
+def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Countermand) -> None:
+    tables = {"Lovelace": {"time": "18:00"}}
+
+    @restorable(read=lambda guest: tables.get(guest), write=lambda guest, value: tables[guest].update(value))  # noqa: PLW0108 - it names the argument
+    def move(guest: str, time: str) -> None:
+        tables[guest]["time"] = time
+
+    model = says(asks("move", guest="Lovelase", time="19:00"), asks("move", guest="Lovelace", time="19:00"), "Done.")
+    report = sagas.report(sagas.wrap(create_agent(model, [move])).invoke(GO))
+
+    assert tables == {"Lovelace": {"time": "19:00"}}
+    assert [each.changed for each in report.replacements] == [("guest",)]
+
+
 def test_the_report_lists_a_call_that_has_replaced_invalid_arguments(sagas: Countermand, desk: Desk) -> None:
     model = says(asks("book", what=["seat"]), asks("book", what="room"), "Done.")
 

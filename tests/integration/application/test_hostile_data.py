@@ -35,7 +35,6 @@ from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.types import JsonObject, Outcome, StepContext
 from countermand.saga.model.values import EXACT_VALUE
-from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
 from countermand.testing.replay.bundle import load_bundle
 from countermand.tools.adapters.results import AnyResults, ExternalResult
@@ -121,7 +120,7 @@ class Stores:
         create_development_key(self.folder)
         with closing(AuditLog.in_folder(self.folder)) as log:
             entries = [RevokeEntry(seq=1, time=now, actor="user")]
-            log.append("a", entries, partial(write, await prepare(self.client, saga)))
+            log.append("a", entries, await prepare(self.client, saga))
             found = await Records(lambda: log.engine, log.trusted_keys, timedelta(days=1)).find(self.client, "a")
         return found and found.steps[0].result
 

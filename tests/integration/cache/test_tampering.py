@@ -12,7 +12,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -40,7 +39,6 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
-from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
 from countermand.saga.storage.envelope import Undecodable
 from tests.support.audit.trails import Trail, order
@@ -123,7 +121,7 @@ async def test_every_column_of_the_log_and_the_records(temporal_local: Client, t
     create_development_key(tmp_path)
     with closing(AuditLog.in_folder(tmp_path)) as log:
         for tenant in TENANTS:
-            log.append(tenant, order(tenant), partial(write, await prepare(client, refund(tenant))))
+            log.append(tenant, order(tenant), await prepare(client, refund(tenant)))
 
     async def is_noticed() -> bool:
         try:

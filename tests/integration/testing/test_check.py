@@ -201,7 +201,7 @@ def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
 
 PLANTED: dict[Callable[..., list[BaseTool]], tuple[Fault, str]] = {
-    undo_does_nothing: (Fault.NONE, "book: repair undo="),
+    undo_does_nothing: (Fault.NONE, "book: repair undo= or write="),
     undo_takes_the_newest_row: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
     undo_restores_the_old_stock: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
     undo_is_not_repeatable: (Fault.FAILING_UNDO, "book: its undo is not repeatable"),

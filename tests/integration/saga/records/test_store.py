@@ -4,20 +4,22 @@ import os
 from collections.abc import Generator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
+from typing import cast
 
 import pytest
 from sqlalchemy import select
+from sqlalchemy.exc import IntegrityError
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
 from countermand.saga.audit.checks import FindingKind, check_records
-from countermand.saga.audit.database import SEALED_RECORDS, LogTables
+from countermand.saga.audit.database import SEALED_RECORDS, LogTables, read_log
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.audit.log import AuditLog
+from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
+from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
@@ -25,8 +27,8 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
 from countermand.saga.records.sealing import envelope_of
-from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
+from countermand.saga.storage.database import writing
 from countermand.saga.storage.rekeying import SealedColumns
 from tests.support.audit.trails import Trail
 
@@ -61,8 +63,33 @@ def booking(
 async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Records:
     for saga in sagas:
         entry = RevokeEntry(seq=1, time=datetime.now(UTC), actor="user")
-        log.append(saga.id, [entry], partial(write, await prepare(client, saga)))
+        log.append(saga.id, [entry], await prepare(client, saga))
     return Records(lambda: log.engine, log.trusted_keys, timedelta(days=180))
+
+
+async def test_appends_that_wait_share_a_transaction_and_a_faulty_one_fails_alone(
+    client: Client, log: AuditLog, tmp_path: Path
+) -> None:
+    entry = RevokeEntry(seq=1, time=NOW, actor="user")
+    records = await records_with(client, log, booking("old"))
+    revoked = booking("old", state=SagaState.COMPENSATED)
+    closings = [await prepare(client, saga) for saga in (revoked, *(booking(f"new{no}") for no in range(20)))]
+    faulty = (await prepare(client, booking("faulty")))._replace(body=cast("bytes", None))
+
+    with writing(log.engine):
+        # They queue up while this transaction has the lock. The last one repeats an earlier one.
+        appends = [log.submit(closing.saga.id, [entry], closing) for closing in (*closings, closings[-1])]
+        failing = log.submit("faulty", [entry], faulty)
+    receipts = [append.result() for append in appends]
+
+    assert isinstance(failing.exception(), IntegrityError)
+    assert receipts[-1] == receipts[-2]
+    heads = read_heads(tmp_path / HEADS_FILE)
+    assert len(heads) <= 3
+    with read_log(tmp_path / LOG_FILE) as reader:
+        assert verify(reader, log.trusted_keys(), heads).findings == ()
+    assert {count.state: count.sagas for count in await records.counts(ACME)} == {"committed": 20, "compensated": 1}
+    assert await records.find(client, "new7") == booking("new7")
 
 
 async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: Client, log: AuditLog) -> None:
