@@ -24,9 +24,8 @@ from countermand.agents.swarm.outcomes import end_of
 from countermand.agents.swarm.state import MAX_WAITING, EndedAttempt, SwarmSettings, SwarmState, SwarmStatus, status_of
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput, TurnResult, result_of_turn
-from countermand.agents.turn.workflow import start_saga
+from countermand.agents.turn.workflow import LINE_LOST_AFTER, start_saga
 from countermand.saga.model.in_workflow import wait_until
-from countermand.saga.model.retries import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, Frozen
 
@@ -218,7 +217,7 @@ class Swarm:
                 await wait_until(lambda: saga not in self._waits, within=left)
 
             result = workflow.start_activity(
-                result_of_turn, saga, start_to_close_timeout=_LONGEST_LINE, heartbeat_timeout=SLOW_HEARTBEAT_TIMEOUT
+                result_of_turn, saga, start_to_close_timeout=_LONGEST_LINE, heartbeat_timeout=LINE_LOST_AFTER
             )
             await self._until_done_or_waiting(saga, result)
             if result.done():

@@ -82,7 +82,7 @@ INTERRUPT = "interrupt"
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
-_LINE_LOST_AFTER = timedelta(seconds=15)
+LINE_LOST_AFTER = timedelta(seconds=15)
 """The heartbeat timeout of a batch's line. Nobody waits for one line, and all their heartbeats would slow Temporal."""
 
 _FIRST_HOLD = timedelta(seconds=1)
@@ -218,7 +218,7 @@ class GraphTurn(ApplicationSaga):
         self._held_since: datetime | None = None
         self._outage: _ModelOutage | None = None
         self._model_wait: LineWait | None = None
-        self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else _LINE_LOST_AFTER
+        self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else LINE_LOST_AFTER
 
     @workflow.run
     @override

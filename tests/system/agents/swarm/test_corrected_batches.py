@@ -176,7 +176,7 @@ async def test_a_correction_after_a_terminated_swarm_respects_the_orders_it_plac
         return await batch.env.world.fired(slow) > 0
 
     await until(authorizes)
-    await swarms.handle_of(batch.env.client, batch.id).terminate("an operator's mistake")
+    await swarms.handle_of(batch.env.client, batch.id).terminate(reason="an operator's mistake")
     with pytest.raises(SwarmConflict, match=rf"line 1: saga {batch.id}/one is still running"):
         await batch.start(order("one", plan="large"), order("two", 2))
 
@@ -203,7 +203,7 @@ async def test_another_model_for_a_line_that_a_terminated_swarm_placed_places_no
         return await batch.env.world.fired(slow) == 2
 
     await until(both_run)
-    await swarms.handle_of(batch.env.client, batch.id).terminate("an operator's mistake")
+    await swarms.handle_of(batch.env.client, batch.id).terminate(reason="an operator's mistake")
     for name in ("one", "two"):
         await batch.env.client.get_workflow_handle(f"{batch.id}/{name}").result()
 

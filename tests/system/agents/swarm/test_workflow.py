@@ -192,7 +192,7 @@ async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env:
     slow = await saga_env.world.fault("payments.authorize", "slow", nth=3, delay_s=2)
     await swarm.start()
     await until(lambda: saga_env.world.fired(slow))
-    await swarms.handle_of(saga_env.client, swarm.id).terminate("an operator's mistake")
+    await swarms.handle_of(saga_env.client, swarm.id).terminate(reason="an operator's mistake")
     assert (await swarm.status()).paused == "an operator's mistake"
     assert await swarm.start()
     status, ended = await swarm.watch_to_end()
