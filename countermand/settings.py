@@ -368,7 +368,7 @@ class Settings(BaseSettings):
     )
     audit_witness: str = Field(
         default="",
-        description="A command that receives each published head of the audit log as JSON, to keep it out of reach of the log.",
+        description="A command that receives each published head of the audit log as JSON, to keep it out of reach.",
     )
     record_days: float = Field(
         default=180,

@@ -48,19 +48,19 @@ class Amendment:
         present: The places of the lines that the file contains.
         corrected: The places of existing lines whose content has changed.
         reworded: The places of corrected lines that have become different requests.
-        known_lines: How many lines the batch had before.
+        before: The lines that the batch had.
     """
 
     lines: tuple[Line, ...]
     present: frozenset[int]
     corrected: frozenset[int]
     reworded: frozenset[int]
-    known_lines: int
+    before: Sequence[Line]
 
     @property
     def adds_lines(self) -> bool:
         """Whether the file has lines that the batch lacks."""
-        return len(self.lines) > self.known_lines
+        return len(self.lines) > len(self.before)
 
     @property
     def omitted(self) -> tuple[int, ...]:
@@ -76,7 +76,7 @@ class Amendment:
         last_changes = {change.attempt.place: change for change in changes}
         reworded = set(self.reworded)
         for place, change in last_changes.items():
-            if place < self.known_lines or change.request == self.lines[place].request_digest:
+            if place < len(self.before) or change.request == self.lines[place].request_digest:
                 continue
             # A record of 0.4 has no digest. Such a line is refused if it has effects, and otherwise not run again.
             if change.request or change.attempt.state.placed:
@@ -92,11 +92,16 @@ class Amendment:
         refused: list[BadLine] = []
         for place in sorted(self.reworded):
             line = self.lines[place]
+            if not state.may_have_effect(place):
+                continue
             if saga := state.running.get(place):
                 reason = f"saga {saga} is still running: wait for its end, or cancel the batch"
-                refused.append(BadLine(number=line.number, field="id", reason=reason))
-            elif state.may_have_effect(place):
-                refused.append(_refusal(state.batch.id, line, last_attempts[place]))
+            elif place < len(self.before) and self.before[place].text == line.text:
+                # The operator has probably forgotten an option, and a new id would repeat the effect.
+                reason = f"{line.id!r} has run with another user or configuration: pass the same options as before"
+            else:
+                reason = _why_placed(state.batch.id, line, last_attempts[place])
+            refused.append(BadLine(number=line.number, field="id", reason=reason))
         return tuple(refused)
 
     def apply(self, state: SwarmState) -> SwarmState:
@@ -126,10 +131,10 @@ def amend(before: Sequence[Line], file: Sequence[Line]) -> Amendment:
         if before[place].request != line.request:
             reworded.add(place)
         lines[place] = line
-    return Amendment(tuple(lines), frozenset(present), frozenset(corrected), frozenset(reworded), len(before))
+    return Amendment(tuple(lines), frozenset(present), frozenset(corrected), frozenset(reworded), before)
 
 
-def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
+def _why_placed(batch: str, line: Line, ended: EndedAttempt) -> str:
     """The error for a line whose text was changed after it had effects."""
     saga = saga_id(batch, line, ended.attempt)
     statuses = {
@@ -139,11 +144,9 @@ def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
         Ending.PARTLY_COMPENSATED: "was only partly undone",
     }
     status = statuses.get(ended.state, "needs attention")
-    return BadLine(
-        number=line.number,
-        field="id",
-        reason=f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id, "
-        f"or undo a placed one first ('countermand saga revoke {saga}')",
+    return (
+        f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id, "
+        f"or undo a placed one first ('countermand saga revoke {saga}')"
     )
 
 

@@ -298,7 +298,9 @@ async def pause(client: Client, batch_id: str, reason: str = "by an operator") -
 
 async def cancel(client: Client, batch_id: str, reason: str) -> set[str]:
     """Start no more lines, and ask the running ones to roll back. Returns their sagas; raises ``NoSuchSwarm``."""
-    await pause(client, batch_id, f"{CANCELLED} ({reason})")
+    if not reason.startswith(CANCELLED):
+        reason = f"{CANCELLED}: {reason}"
+    await pause(client, batch_id, reason)
     cancelled: set[str] = set()
     # Temporal may start a line that the swarm asked for just before it was terminated.
     while running := set((await read_snapshot(client, batch_id)).state.running.values()) - cancelled:

@@ -49,11 +49,13 @@ class BatchSnapshot:
         state: Its settings and its progress.
         lines: Its lines, by their places.
         run: The newest run of its swarm.
+        cancelling: The sagas of the running lines that were asked to roll back.
     """
 
     state: SwarmState
     lines: Sequence[Line]
     run: WorkflowExecutionDescription
+    cancelling: Sequence[str]
 
     @property
     def is_active(self) -> bool:
@@ -95,10 +97,12 @@ async def read_snapshot(client: Client, batch_id: str) -> BatchSnapshot:
     lines = await if_found(load_lines(client, state.batch))
     if lines is None:
         raise NoSuchSwarm(batch_id)
+    started = [] if is_completed else await _find_started(client, state, lines)
     if not is_completed:
-        state = await _with_started_lines(client, state, lines)
+        state = await _with_started_lines(client, state, started)
         state = state.model_copy(update={"paused": await _why_paused(client, run) or state.paused})
-    return BatchSnapshot(with_changes(state, await read_changes(client, state, lines)), lines, run)
+    state = with_changes(state, await read_changes(client, state, lines))
+    return BatchSnapshot(state, lines, run, [line.saga.id for line in started if line.is_cancelling])
 
 
 async def _why_paused(client: Client, run: WorkflowExecutionDescription) -> str:
@@ -118,10 +122,13 @@ class _StartedLine(NamedTuple):
     attempt: int
     saga: WorkflowExecutionDescription
 
+    @property
+    def is_cancelling(self) -> bool:
+        return self.saga.close_time is None and self.saga.raw_description.workflow_extended_info.cancel_requested
 
-async def _with_started_lines(client: Client, state: SwarmState, lines: Sequence[Line]) -> SwarmState:
+
+async def _with_started_lines(client: Client, state: SwarmState, started: Sequence[_StartedLine]) -> SwarmState:
     """Add the attempts that a run has started or seen end, to the state with which that run began."""
-    started = await _find_started(client, state, lines)
     running = [line for line in started if line.saga.close_time is None]
     waits: dict[str, LineWait] = {}
     for line in running:

@@ -203,6 +203,7 @@ class SwarmSettings(Frozen):
     Attributes:
         file: The name of the file that the lines came from, if it has one.
         graph: The graph that answers them.
+        graph_option: How a command has named that graph, as in ``--graph app:agent``, for the commands it suggests.
         model: The model of the lines that name none.
         principal: The owner of the batch, and the principal of the lines that name no user.
         options: The options of their sagas.
@@ -214,6 +215,7 @@ class SwarmSettings(Frozen):
 
     file: str = ""
     graph: ServedGraph
+    graph_option: str = ""
     model: str = ""
     principal: Principal = Principal()
     options: SagaOptions = SagaOptions()

@@ -90,6 +90,27 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 
+async def test_commands_say_that_a_cancelled_line_needs_a_worker(
+    commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", "0")
+    (tmp_path / "stopped.csv").write_text("text\nflight stop hotel\ntaxi\n")
+    batch = uuid.uuid4().hex
+    await commands.run("swarm", "run", "stopped.csv", "--batch", batch, "--concurrency", "1", "--graph", "travel")
+    project = (tmp_path / "langgraph.json").rename(tmp_path / "hidden.json")
+
+    cancelled = await commands.run("swarm", "cancel", batch)
+    status = await commands.run("swarm", "status", batch)
+
+    assert (cancelled.code, "no worker serves" in cancelled.err, booked(tmp_path)) == (7, True, ["flight"])
+    assert status.code == 7
+    for expected in ("1 running line will be undone", "No worker serves", f"swarm resume {batch} --graph travel"):
+        assert expected in status.out
+
+    project.rename(tmp_path / "langgraph.json")
+    assert ((await commands.run("swarm", "cancel", batch)).code, booked(tmp_path)) == (3, [])
+
+
 async def test_a_dry_run_estimates_nothing_from_a_line_that_would_wait(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "trips.csv").write_text("text\nflight more\n")
 

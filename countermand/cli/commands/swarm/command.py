@@ -5,7 +5,7 @@ import re
 import shlex
 import sys
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
@@ -43,6 +43,7 @@ from countermand.cli.commands.swarm.report import (
     as_html,
     failure_lines,
     next_steps,
+    resume_command,
     status_line,
 )
 from countermand.cli.options.graphs import (
@@ -217,11 +218,12 @@ async def run(
             file=file_name,
             model=chosen,
             graph=responder.graph,
+            graph_option=_graph_option(graph, team),
             principal=Principal(user=local_user()),
             options=options_of(responder.settings),
         ).model_copy(update=given_settings)
-        watch = _Watch(client, name, _graph_option(graph, team), as_json=json_output, shows_answers=bool(options.limit))
-        async with watch.pausing_if_interrupted(settings.graph):
+        watch = _Watch(client, name, as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings):
             try:
                 with stderr().status(f"storing {len(read.lines):,} lines"):
                     await swarms.start(client, name, read.lines, settings, task_queue=queue, retry=options.retry)
@@ -246,8 +248,8 @@ def _counting_invalid_lines(code: int, batch: Batch) -> int:
 def _graph_option(graph: str | None, team: str | None) -> str:
     """The option by which the user has named the agents, for the commands that are suggested."""
     if graph:
-        return f" --graph {shlex.quote(graph)}"
-    return f" --team {shlex.quote(team)}" if team else ""
+        return f"--graph {shlex.quote(graph)}"
+    return f"--team {shlex.quote(team)}" if team else ""
 
 
 @swarm.command
@@ -267,11 +269,9 @@ async def resume(
     changes = options.as_settings()
     responder = _named_responder(graph, team)
     async with _client_for(responder) as client:
-        needed = await _graph_of(client, batch, responder)
-        watch = _Watch(
-            client, batch, _graph_option(graph, team), as_json=json_output, shows_answers=bool(options.limit)
-        )
-        async with watch.pausing_if_interrupted(needed):
+        settings = await _settings_of(client, batch, responder)
+        watch = _Watch(client, batch, as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings):
             await swarms.resume(client, batch, retry=options.retry, changes=changes)
             return await watch.serve_and_show(responder)
 
@@ -285,8 +285,8 @@ def _client_for(responder: Responder | None) -> AbstractAsyncContextManager[Clie
     return temporal_client(responder.settings, responder.tools) if responder else temporal_client()
 
 
-async def _graph_of(client: Client, batch: str, responder: Responder | None) -> ServedGraph:
-    """Return a batch's graph. Raises ``CommandError`` if the command has named another."""
+async def _settings_of(client: Client, batch: str, responder: Responder | None) -> SwarmSettings:
+    """Return a batch's settings. Raises ``CommandError`` if the command has named another graph than theirs."""
     start = await read_start_state(client, batch)
     if start is None:
         raise NoSuchSwarm(batch)
@@ -298,7 +298,7 @@ async def _graph_of(client: Client, batch: str, responder: Responder | None) -> 
         and (needed.task_queue, needed.name) != (responder.task_queue, responder.graph.name)
     ):
         raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
-    return needed
+    return start.settings
 
 
 @swarm.command
@@ -309,7 +309,7 @@ async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
     """
     async with temporal_client() as client:
         now = await _print_status(client, batch, as_json=json_output)
-    return worst([exit_code_of(state) for state in now.states])
+    return _exit_code(now.states, unfinished=now.lines - now.ended)
 
 
 @swarm.command
@@ -329,7 +329,7 @@ async def cancel(
     batch: BatchId,
     /,
     *,
-    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "by an operator",
+    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "cancelled by an operator",
     team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
@@ -340,7 +340,7 @@ async def cancel(
     """
     responder = _named_responder(graph, team)
     async with _client_for(responder) as client:
-        needed = await _graph_of(client, batch, responder)
+        needed = (await _settings_of(client, batch, responder)).graph
         sagas = await swarms.cancel(client, batch, reason)
         if sagas and responder and needed.task_queue:
             responder.start()
@@ -348,7 +348,7 @@ async def cancel(
         while not await swarms.wait_for_lines(client, sagas, seconds=_CHECK_WORKER_EVERY):
             if is_left_to_others and await swarms.lacks_worker(client, sagas):
                 raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
-        return await _Watch(client, batch, _graph_option(graph, team), as_json=json_output).show()
+        return await _Watch(client, batch, as_json=json_output).show()
 
 
 def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
@@ -384,7 +384,12 @@ async def report(
         sys.stdout.write(written)
     else:
         output.write_text(written, "utf-8")
-    return worst([exit_code_of(state) for state in batch_report.states])
+    return _exit_code(batch_report.states, unfinished=batch_report.waiting)
+
+
+def _exit_code(endings: Iterable[Ending], *, unfinished: int) -> int:
+    """The exit code of a batch's worst line."""
+    return worst([*map(exit_code_of, endings), OPEN if unfinished else COMMITTED])
 
 
 @dataclass(frozen=True)
@@ -392,23 +397,22 @@ class _Watch:
     """Shows a batch until it ends or pauses.
 
     Attributes:
-        graph_option: How the user has named the batch's graph, for the commands that are suggested.
         shows_answers: Whether the result of each line is printed, as for a canary.
     """
 
     client: Client
     batch: str
-    graph_option: str
     as_json: bool
     shows_answers: bool = False
 
     @asynccontextmanager
-    async def pausing_if_interrupted(self, graph: ServedGraph) -> AsyncGenerator[None]:
+    async def pausing_if_interrupted(self, settings: SwarmSettings) -> AsyncGenerator[None]:
         """Pause the batch at Ctrl-C. Another signal, as from a deployment, only ends this process."""
         try:
             yield
         except asyncio.CancelledError:
-            resume = f"countermand swarm resume {self.batch}{self.graph_option}"
+            resume = resume_command(self.batch, settings)
+            graph = settings.graph
             if not exit_requested():
                 await swarms.pause(self.client, self.batch, "by Ctrl-C")
                 note = f"batch {self.batch} is paused, and starts no more lines. To continue: {resume}"
@@ -437,13 +441,16 @@ class _Watch:
 
     async def _require_worker(self) -> None:
         """Raise ``CommandError`` if the batch runs the user's own graph, and no worker takes its first task."""
-        graph = await _graph_of(self.client, self.batch, None)
+        graph = (await _settings_of(self.client, self.batch, None)).graph
         if graph.task_queue and not await swarms.has_worker(self.client, self.batch):
             raise _no_worker(f"Batch {self.batch} continues", graph)
 
     async def show(self) -> int:
         """Show the progress, the main reasons for failures, and what to do next. Returns the worst line's exit code."""
         batch = await read_snapshot(self.client, self.batch)
+        if not self.as_json:
+            for note in _rollbacks_in(batch):
+                stderr().print(note, style="yellow", soft_wrap=True)
         # A canary shows only its own lines, and JSON has each attempt once.
         shown = set() if self.as_json else {(each.place, each.attempt) for each in batch.state.ended}
         with SwarmProgress(stderr(), self.batch, quiet=self.as_json) as progress:
@@ -461,12 +468,11 @@ class _Watch:
         if not self.as_json:
             for line in failure_lines(failures):
                 stderr().print(line, style="yellow", soft_wrap=True)
-            for step in next_steps(now, self.graph_option):
+            for step in next_steps(now, batch.state.settings):
                 stderr().print(step, soft_wrap=True)
         elif failures:
             print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
-        # A paused batch must not exit with success.
-        return worst([*map(exit_code_of, now.states), OPEN if now.ended < now.lines else COMMITTED])
+        return _exit_code(now.states, unfinished=now.lines - now.ended)
 
     async def _print_lines(self, batch: BatchSnapshot, ended: Sequence[EndedAttempt]) -> None:
         """Print the result of each attempt."""
@@ -487,12 +493,36 @@ async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> Swar
     batch = await read_snapshot(client, batch_id)
     now = status_of(batch.state)
     failures = await read_failures(client, batch)
+    needs_worker = await _needs_worker(client, batch)
     if as_json:
         main_failures = [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]
-        print_json({**now.model_dump(mode="json"), "failures": main_failures})
-    else:
-        stdout().print(status_line(now), *failure_lines(failures), *next_steps(now, ""), sep="\n", soft_wrap=True)
+        more: JsonObject = {"cancelling": len(batch.cancelling), "needs_worker": needs_worker}
+        print_json({**now.model_dump(mode="json"), **more, "failures": [*main_failures]})
+        return now
+
+    settings = batch.state.settings
+    lines = [status_line(now), *failure_lines(failures), *_rollbacks_in(batch)]
+    if needs_worker:
+        lines.append(f"No worker serves {settings.graph.name}, so nothing continues.")
+    if needs_worker and not now.paused:
+        lines.append(f"To continue: {resume_command(batch_id, settings)}")
+    stdout().print(*lines, *next_steps(now, settings), sep="\n", soft_wrap=True)
     return now
+
+
+async def _needs_worker(client: Client, batch: BatchSnapshot) -> bool:
+    """Whether a batch has work that no worker takes. A few of its workflows are enough to show that."""
+    working = [saga for saga in batch.state.running.values() if saga not in batch.state.waits]
+    sample = [*batch.cancelling, *working][:_MAX_IDS]
+    return await swarms.lacks_worker(client, [batch.run.id, *sample] if batch.is_active else sample)
+
+
+def _rollbacks_in(batch: BatchSnapshot) -> list[str]:
+    """Say how many running lines will be undone, if any."""
+    if not batch.cancelling:
+        return []
+    lines = counted(len(batch.cancelling), "running line")
+    return [f"{lines} will be undone, after a cancel or a removal from the file."]
 
 
 def _confirm_duplicates(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from countermand.agents.swarm.outcomes import Amounts
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
-from countermand.agents.swarm.state import FAILED, SwarmStatus
+from countermand.agents.swarm.state import FAILED, SwarmSettings, SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.console import csv_cell, one_line, visible
 from countermand.saga.model.policy import in_major_units
@@ -420,9 +420,14 @@ def status_line(now: SwarmStatus) -> str:
     return ", ".join(parts)
 
 
-def next_steps(now: SwarmStatus, graph_option: str) -> list[str]:
-    """The commands that an operator may want next. ``graph_option`` names the batch's graph, as in `` --graph a:b``."""
-    resume = f"countermand swarm resume {now.id}{graph_option}"
+def resume_command(batch_id: str, settings: SwarmSettings) -> str:
+    """The command that resumes a batch, with its graph."""
+    return f"countermand swarm resume {batch_id} {settings.graph_option}".rstrip()
+
+
+def next_steps(now: SwarmStatus, settings: SwarmSettings) -> list[str]:
+    """The commands that an operator may want next."""
+    resume = resume_command(now.id, settings)
     steps: list[str] = []
     if any(wait.is_approval for wait in now.waits.values()):
         steps.append(f"To review the approvals: countermand approvals list --batch {now.id}")

@@ -13,8 +13,10 @@ from langgraph.runtime import Runtime
 
 from countermand import Countermand, CountermandError, Policy
 from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_failures, read_report
 from countermand.agents.swarm.snapshot import read_snapshot
+from countermand.agents.swarm.state import SwarmSettings
 from countermand.agents.turn.ending import Ending
 from countermand.saga.policy.approvals import (
     NotApprovable,
@@ -56,6 +58,17 @@ async def test_a_revoked_line_runs_again_only_if_it_is_corrected_or_asked_for(sh
 
     await shop.run(corrected, retry={Ending.REVOKED})
     assert shop.ordered == ["ok a", "ok better"]
+
+
+async def test_a_forgotten_option_is_not_answered_with_the_advice_to_repeat_the_line(shop: Shop) -> None:
+    line = Line(number=1, id="a", text="ok a", user="ada")
+    queue = swarms.queue_of_swarms(shop.sagas.task_queue)
+    await swarms.start(await shop.client(), shop.batch, [line], SwarmSettings(graph=shop.graph), task_queue=queue)
+    await shop.start_worker()
+    await shop.watch()
+
+    with pytest.raises(swarms.AlreadyPlaced, match="another user or configuration: pass the same options"):
+        await shop.run({"a": "ok a"})
 
 
 async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_path: Path) -> None:
