@@ -27,7 +27,15 @@ REQUEST_COUNTER = re.compile(r'^temporal_(?:long_)?request_total{.*operation="(\
 LABELS: dict[int, dict[str, str]] = {}
 
 
-@restorable(read=lambda number: dict(LABELS[number]), write=lambda number, value: LABELS[number].update(value))
+def read_labels(number: int) -> dict[str, str]:
+    return dict(LABELS[number])
+
+
+def write_labels(number: int, value: dict[str, str]) -> None:
+    LABELS[number].update(value)
+
+
+@restorable(read=read_labels, write=write_labels)
 def relabel(number: int, label: str) -> None:
     """Label an issue."""
     LABELS[number]["label"] = label

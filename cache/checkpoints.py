@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -77,6 +77,22 @@ CHECKPOINT_SCHEMA = Schema("checkpoints", _Tables.metadata, version=1)
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
+
+
+class SerializedRow(NamedTuple):
+    """A checkpoint or a task's write that is not stored yet. It is serialized, so the graph can't change it any more.
+
+    Attributes:
+        table: The table.
+        key: The values of the columns that identify the row, and for which its body is encrypted.
+        plain: The body, before its compression and encryption.
+        replaces: Whether it overwrites a row with the same key, which is otherwise kept.
+    """
+
+    table: type[_CheckpointRow | _WriteRow]
+    key: dict[str, Any]
+    plain: bytes
+    replaces: bool
 
 
 class BlockingSaver(BaseCheckpointSaver[Any]):
@@ -183,32 +199,57 @@ class SqlSaver(BlockingSaver):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        key = _key_of(config) | {"checkpoint": checkpoint["id"]}
-        # The config names the checkpoint from which this one continues.
-        parent_id = get_checkpoint_id(config)
-        contents = [checkpoint, get_checkpoint_metadata(config, metadata), parent_id]
-        body = self._seal(contents, _place_of("checkpoint", key))
-
-        row = key | {"written": datetime.now(UTC).timestamp(), "body": body}
-        self._store(_CheckpointRow, [row], replace=True)
-        return _config_of(**key)
+        row = self.serialize_checkpoint(config, checkpoint, metadata)
+        self.store([row])
+        return _config_of(**row.key)
 
     @override
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        key = _key_of(config)
-        rows: list[dict[str, Any]] = []
-        for number, (channel, value) in enumerate(writes):
-            # LangGraph gives its special channels, such as errors and interrupts, fixed places of their own.
-            place = WRITES_IDX_MAP.get(channel, number)
-            row = key | {"task": task_id, "place": place, "path": task_path}
-            body = self._seal([channel, value], _place_of("task's write", row))
-            rows.append(row | {"body": body})
+        self.store(self.serialize_writes(config, writes, task_id, task_path))
 
+    def serialize_checkpoint(
+        self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata
+    ) -> SerializedRow:
+        """The row that ``put`` stores."""
+        # The config names the checkpoint from which this one continues.
+        contents = [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)]
+        key = _key_of(config) | {"checkpoint": checkpoint["id"]}
+        return SerializedRow(_CheckpointRow, key, self._serialize(contents), replaces=True)
+
+    def serialize_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
+    ) -> Sequence[SerializedRow]:
+        """The rows that ``put_writes`` stores."""
         # As in LangGraph's savers, a task's first result is kept, and only its errors and interrupts are replaced.
         are_all_special = all(channel in WRITES_IDX_MAP for channel, _ in writes)
-        self._store(_WriteRow, rows, replace=are_all_special)
+        rows: list[SerializedRow] = []
+        for number, (channel, value) in enumerate(writes):
+            # LangGraph gives its special channels, such as errors and interrupts, fixed places of their own.
+            key = _key_of(config) | {"task": task_id, "place": WRITES_IDX_MAP.get(channel, number), "path": task_path}
+            rows.append(SerializedRow(_WriteRow, key, self._serialize([channel, value]), replaces=are_all_special))
+        return rows
+
+    def store(self, rows: Sequence[SerializedRow]) -> None:
+        """Store rows in one transaction, with the result of storing them one by one."""
+        written = datetime.now(UTC).timestamp()
+        by_statement: dict[Insert, dict[Place, dict[str, object]]] = {}
+        for row in rows:
+            is_checkpoint = row.table is _CheckpointRow
+            place = _place_of("checkpoint" if is_checkpoint else "task's write", row.key)
+            columns: dict[str, object] = {**row.key, "body": self._envelope.seal(row.plain, place)}
+            if is_checkpoint:
+                columns["written"] = written
+            # PostgreSQL refuses a statement that changes one row twice.
+            by_place = by_statement.setdefault(self._inserts[row.table, row.replaces], {})
+            if row.replaces or place not in by_place:
+                by_place[place] = columns
+
+        if by_statement:
+            with self._writing() as connection:
+                for statement, by_place in by_statement.items():
+                    connection.execute(statement, [*by_place.values()])
 
     @override
     def delete_thread(self, thread_id: str) -> None:
@@ -258,24 +299,16 @@ class SqlSaver(BlockingSaver):
         parent = _config_of(thread, namespace, parent_id) if parent_id else None
         return CheckpointTuple(_config_of(**key), state, metadata, parent, writes)
 
-    def _store(
-        self, table: type[_CheckpointRow | _WriteRow], rows: Sequence[Mapping[str, object]], *, replace: bool
-    ) -> None:
-        """Insert rows. A row whose key exists is overwritten if ``replace`` is set, and is otherwise kept."""
-        if rows:
-            with self._writing() as connection:
-                connection.execute(self._inserts[table, replace], rows)
-
     @contextmanager
     def _writing(self) -> Generator[Connection]:
         # On PostgreSQL, an exclusive transaction would wait for all others that are exclusive, as the audit log's are.
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
             yield connection
 
-    def _seal(self, value: object, place: Place) -> bytes:
-        """Serialize and encrypt a value. Its first line names the format, which ``_open`` needs."""
+    def _serialize(self, value: object) -> bytes:
+        """Serialize a value. Its first line names the format, which ``_open`` needs."""
         kind, data = self.serde.dumps_typed(value)
-        return self._envelope.seal(kind.encode() + b"\n" + data, place)
+        return kind.encode() + b"\n" + data
 
     def _open(self, body: bytes, place: Place) -> Any:  # noqa: ANN401 - whatever a graph has stored
         kind, _, data = self._envelope.open(body, place).partition(b"\n")

@@ -115,6 +115,7 @@ class Served:
         waits_for_model: Whether another run follows if this one fails because its model is unavailable.
         model_outages: The transient errors of the run's model calls. The graph may have handled them.
         failed_by_outage: Whether one of these has ended the run, which leaves its saga to the next run.
+        flush_checkpoints: Stores the checkpoints that the run has only buffered so far. This call blocks.
     """
 
     name: str
@@ -124,6 +125,7 @@ class Served:
     waits_for_model: bool = False
     model_outages: list[BaseException] = field(default_factory=list[BaseException])
     failed_by_outage: bool = False
+    flush_checkpoints: Callable[[], None] = field(default=lambda: None)
 
 
 Begin = Callable[[TransactionOptions], "Transaction"]

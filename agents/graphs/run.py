@@ -286,6 +286,8 @@ class Run:
         if self._has_paused and isinstance(error, GeneratorExit):
             # The reader has left at the interrupt's chunk. By now another run may have resumed the saga.
             return None
+        if transaction.served and self.owns:
+            error = await _flush_checkpoints(transaction.served, caller) or error
 
         # Untrusted text concerns all later runs of the thread, whereas the ids that were read concern only this one.
         if self._kept_reads and self._kept_reads.lacks_taint:
@@ -449,3 +451,15 @@ def _named_thread(start: Start) -> str:
     """The ``thread_id`` of a run without a checkpointer, by which its saga can still be chosen; or else ""."""
     thread_id = configured(start.graph, start.config, "thread_id")
     return "" if thread_id is None else str(thread_id)
+
+
+async def _flush_checkpoints(served: Served, caller: Caller) -> Exception | None:
+    """Store what a served run has buffered, and return the error if that fails.
+
+    If the run is lost after its commit, the next one must find the answer, and not ask the model for another.
+    """
+    try:
+        await caller.call(served.flush_checkpoints, partial(asyncio.to_thread, served.flush_checkpoints))
+    except Exception as error:  # noqa: BLE001 - it ends the run, as the error of any other write does
+        return error
+    return None

@@ -49,12 +49,20 @@ from countermand.agents.models.files import check_model_files
 from countermand.agents.serving.loop import GraphLoop
 from countermand.agents.serving.output import Output
 from countermand.agents.serving.state import ChatGraph, added_messages, context_for, servable, shown_values
-from countermand.agents.serving.thread import TAKEOVER_DELAY, TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.serving.thread import (
+    TAKEOVER_DELAY,
+    TURN,
+    BufferedRunSaver,
+    RunSaver,
+    WriteAhead,
+    last_checkpoint,
+)
 from countermand.agents.serving.waits import resumption, waits_of
 from countermand.agents.turn.messages import ThreadState
 from countermand.agents.turn.workflow import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
+from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.values import well_formed
 from countermand.saga.pipeline.faults import retry_after_of
@@ -275,18 +283,20 @@ class _Run:
         if cache is not None and last_turn.digest and not resume_from:
             cached = await cache.for_tenant(self._tenant).snapshot(self._thread, last_turn.digest)
 
-        saver = RunSaver(
-            self._runner.checkpointer,
-            self._thread,
-            self._given.name,
-            self._ahead,
-            head=resume_from or last_turn.checkpoint,
-            cached=cached,
-        )
+        saver = self._saver_at(resume_from or last_turn.checkpoint, cached)
         must_be_in_store = bool(saver.head) and cached is None
         if must_be_in_store and await saver.aget_tuple(self._config) is None:
             raise ApplicationError(EXPIRED, non_retryable=True)
         self._graph.checkpointer = saver
+        return saver
+
+    def _saver_at(self, head: str, cached: Snapshot | None) -> RunSaver:
+        store = self._runner.checkpointer
+        # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
+        if not isinstance(store, SqlSaver) or self._runner.has_breakpoints:
+            return RunSaver(store, self._thread, self._given.name, self._ahead, head=head, cached=cached)
+        saver = BufferedRunSaver(store, self._thread, self._given.name, self._ahead, head=head, cached=cached)
+        self._served.flush_checkpoints = saver.flush
         return saver
 
     async def _cache_checkpoint(self, saver: RunSaver) -> str:
@@ -340,6 +350,7 @@ class _Run:
             await self._load_progress()
 
         error = await self._stream(graph_input)
+        await asyncio.to_thread(self._served.flush_checkpoints)
 
         if error is not None and self._served.failed_by_outage:
             raise ApplicationError(

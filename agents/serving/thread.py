@@ -7,20 +7,22 @@ A run can be lost with its worker at any moment, and the next run continues from
 the Plaza too. Or say a run that only seemed lost kept writing checkpoints: two runs would then share one thread.
 
 ``WriteAhead`` prevents both, by ordering tools and writes. ``RunSaver`` is the checkpointer that the graph gets. It
-asks ``WriteAhead`` before each write.
+asks ``WriteAhead`` before each write. ``BufferedRunSaver`` also saves transactions, by storing several writes at once.
 
 An *undeclared* tool has none of our decorators. No saga records its result, so if its task ran again, so would the
 tool. A model's *decisions* are the audit entries of its calls.
 """
 
+import asyncio
 import base64
 import math
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any, NamedTuple
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -40,7 +42,7 @@ from typing_extensions import override
 from countermand.agents.calls.caller import SyncCaller
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.transaction import Served, Transaction
-from countermand.cache.checkpoints import BlockingSaver
+from countermand.cache.checkpoints import BlockingSaver, SerializedRow, SqlSaver
 from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Effect
@@ -54,6 +56,9 @@ TAKEOVER_DELAY = _WRITE_LEASE + 0.5
 
 _QUIET = 1.0
 """Seconds without a write after which a tool stops waiting for its checkpoint."""
+
+_BUFFERED_FOR = 1.0
+"""The most seconds for which a checkpoint is only in memory."""
 
 TURN = "countermand_turn"
 """The entry of a checkpoint's metadata that names the turn which has written it."""
@@ -140,6 +145,11 @@ class WriteAhead(BaseCallbackHandler):
             self._served.undeclared = self._served.undeclared | {task_path: name}
             if not self.may_write():
                 raise CountermandError(f"{name} was not run, because its run has failed or was given up")
+
+    @property
+    def has_unsaved_risk(self) -> bool:
+        """Whether a later run would call an undeclared tool again."""
+        return bool(self._served.undeclared)
 
     def has_read(self, namespace: str, checkpoint_id: str) -> None:
         """Record that a checkpoint was read from this namespace, so that tools need not wait for it to be stored."""
@@ -238,7 +248,8 @@ class WriteAhead(BaseCallbackHandler):
             while not self._write_ended.wait_for(are_stored, _QUIET):
                 if not self._writes_under_way:
                     # No checkpoint is coming, as in a subgraph with ``durability="exit"``.
-                    return
+                    break
+        self._served.flush_checkpoints()
 
     def _risk(self) -> str:
         """Why the turn can't continue if this run is lost now; empty if it can."""
@@ -256,6 +267,10 @@ class _Written(NamedTuple):
     checkpoint: Checkpoint
     metadata: CheckpointMetadata
     parent_id: str | None
+
+    @classmethod
+    def of(cls, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> "_Written":
+        return cls(checkpoint, get_checkpoint_metadata(config, metadata), parent_id=get_checkpoint_id(config))
 
 
 class RunSaver(BlockingSaver):
@@ -328,16 +343,13 @@ class RunSaver(BlockingSaver):
         with self._ahead.writing(namespace, checkpoint["id"]), self._ahead.lost_in_outage():
             if not self._ahead.may_write():
                 # The checkpoint is dropped. LangGraph still expects the config that would name it.
-                return {"configurable": config["configurable"] | {"checkpoint_id": checkpoint["id"]}}
+                return _config_naming(checkpoint, config)
 
-            with_decisions: Any = {**metadata, _DECISIONS: self._ahead.decisions.dump()}
-            saved = self._store.put(config, checkpoint, with_decisions, new_versions)
+            saved = self._store.put(config, checkpoint, self._with_decisions(metadata), new_versions)
 
             is_outermost_graph = not namespace
             if is_outermost_graph:
-                self.head = checkpoint["id"]
-                full_metadata = get_checkpoint_metadata(config, metadata)
-                self._last_written = _Written(checkpoint, full_metadata, parent_id=get_checkpoint_id(config))
+                self._advance_head(_Written.of(config, checkpoint, metadata))
                 # This checkpoint ends a superstep, so none of the tasks before it will run again.
                 self._ahead.all_tasks_saved()
             return saved
@@ -364,6 +376,13 @@ class RunSaver(BlockingSaver):
     def get_next_version(self, current: Any, channel: None) -> Any:
         return self._store.get_next_version(current, channel)
 
+    def _with_decisions(self, metadata: CheckpointMetadata) -> CheckpointMetadata:
+        return cast("CheckpointMetadata", {**metadata, _DECISIONS: self._ahead.decisions.dump()})
+
+    def _advance_head(self, written: _Written) -> None:
+        self.head = written.checkpoint["id"]
+        self._last_written = written
+
     def _read(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Read a checkpoint. If an earlier run of this turn wrote it, take over that run's unsent model decisions."""
         with self._ahead.lost_in_outage():
@@ -374,6 +393,125 @@ class RunSaver(BlockingSaver):
 
     def _config_at(self, checkpoint_id: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread, "checkpoint_ns": "", "checkpoint_id": checkpoint_id}}
+
+
+def _config_naming(checkpoint: Checkpoint, config: RunnableConfig) -> RunnableConfig:
+    return {"configurable": config["configurable"] | {"checkpoint_id": checkpoint["id"]}}
+
+
+@dataclass
+class _Buffer:
+    """Rows that are not stored yet. ``head`` is the newest checkpoint of the outermost graph among them."""
+
+    rows: list[SerializedRow] = field(default_factory=list[SerializedRow])
+    head: _Written | None = None
+
+
+class BufferedRunSaver(RunSaver):
+    """Keeps a run's checkpoints in memory until something depends on them, and then stores them in one transaction.
+
+    Most supersteps only route, or call a model. If the run is lost before they are stored, the next run repeats them,
+    and no effect. So the buffer is flushed:
+
+    - before a tool with an effect starts, and before the run ends;
+    - before a read that may need it, and before any write that is not buffered;
+    - after a second at the latest, so that a slow node does not put the work of earlier ones at risk.
+
+    While a later run would repeat an undeclared tool, nothing is buffered, since each write may end that risk.
+    """
+
+    def __init__(
+        self, store: SqlSaver, thread: str, turn: str, ahead: WriteAhead, *, head: str, cached: Snapshot | None
+    ) -> None:
+        super().__init__(store, thread, turn, ahead, head=head, cached=cached)
+        self._sql = store
+        self._buffer = _Buffer()
+        # The graph's loop takes only the first lock, which is never held during a transaction.
+        self._buffer_lock = threading.Lock()
+        self._flush_lock = threading.RLock()
+        self._written_namespaces: set[str] = set()
+
+    @override
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        namespace = config["configurable"].get("checkpoint_ns", "")
+        # Countermand's own namespaces have notes that must be durable when their write returns.
+        if self._ahead.has_unsaved_risk or namespace.startswith("countermand_"):
+            return await super().aput(config, checkpoint, metadata, new_versions)
+        with self._ahead.writing(namespace, checkpoint["id"]), self._ahead.lost_in_outage():
+            row = self._sql.serialize_checkpoint(config, checkpoint, self._with_decisions(metadata))
+            self._add([row], namespace, head=None if namespace else _Written.of(config, checkpoint, metadata))
+        return _config_naming(checkpoint, config)
+
+    @override
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        if self._ahead.has_unsaved_risk:
+            await super().aput_writes(config, writes, task_id, task_path)
+            return
+        with self._ahead.lost_in_outage():
+            rows = self._sql.serialize_writes(config, writes, task_id, task_path)
+        self._add(rows, config["configurable"].get("checkpoint_ns", ""))
+
+    @override
+    def put(self, *args: Any, **kwargs: Any) -> RunnableConfig:
+        self.flush()
+        return super().put(*args, **kwargs)
+
+    @override
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        self.flush()
+        super().put_writes(config, writes, task_id, task_path)
+
+    @override
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        if config["configurable"].get("checkpoint_ns", "") in self._written_namespaces:
+            self.flush()
+        return super().get_tuple(config)
+
+    @override
+    def get_delta_channel_history(self, **named: Any) -> Mapping[str, DeltaChannelHistory]:
+        self.flush()
+        return super().get_delta_channel_history(**named)
+
+    def flush(self) -> None:
+        """Store the buffer, or drop it if the run may not write. This call blocks, also for a flush under way."""
+        with self._flush_lock:
+            with self._buffer_lock:
+                buffer = self._buffer
+                self._buffer = _Buffer()
+            if not buffer.rows or not self._ahead.may_write():
+                return
+            with self._ahead.lost_in_outage():
+                self._sql.store(buffer.rows)
+            if buffer.head is not None:
+                self._advance_head(buffer.head)
+
+    def _add(self, rows: Sequence[SerializedRow], namespace: str, *, head: _Written | None = None) -> None:
+        with self._buffer_lock:
+            buffer = self._buffer
+            if not buffer.rows:
+                asyncio.get_running_loop().call_later(_BUFFERED_FOR, self._flush_when_due, buffer)
+            buffer.rows += rows
+            buffer.head = head or buffer.head
+            self._written_namespaces.add(namespace)
+
+    def _flush_when_due(self, buffer: _Buffer) -> None:
+        def flush() -> None:
+            # ``lost_in_outage`` has given the error to the transaction, which ends the run.
+            with suppress(Exception):
+                self.flush()
+
+        if buffer is self._buffer:
+            asyncio.get_running_loop().run_in_executor(None, flush)
 
 
 def last_checkpoint(store: "BaseCheckpointSaver[Any]", thread: str, turn: str) -> str:

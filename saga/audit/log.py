@@ -336,7 +336,7 @@ class AuditLog:
 
         receipts: dict[str, Receipt] = {}
         receipt_rows: list[dict[str, object]] = []
-        entry_rows: list[dict[str, object]] = []
+        entry_rows: list[Mapping[str, object]] = []
         hashes: list[bytes] = []
         for leaf, (append, bodies, digests) in by_leaf.items():
             saga_id = append.saga_id

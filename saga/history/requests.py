@@ -105,7 +105,7 @@ async def count_workers(
 # What a workflow was started with, read from its history.
 
 
-@workflow.defn(name="StoredData")
+@workflow.defn(name="StoredData", sandboxed=False)
 class StoredData:
     """Keeps its input, such as a page of a batch or a part of a file, where every worker can read it."""
 

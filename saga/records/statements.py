@@ -98,7 +98,7 @@ class Closing(NamedTuple):
         counts = Counter(record.counted_as for record in added.values())
 
         stored: list[tuple[StoredClosing, _Record]] = []
-        term_rows: list[dict[str, object]] = []
+        term_rows: list[Mapping[str, object]] = []
         for leaf, closing in records.items():
             record = found.get(closing.saga.id) or added[closing.saga.id]
             new_terms = closing.terms

@@ -169,6 +169,7 @@ def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Count
     report = sagas.report(sagas.wrap(create_agent(model, [move])).invoke(GO))
 
     assert tables == {"Lovelace": {"time": "19:00"}}
+    assert report is not None
     assert [each.changed for each in report.replacements] == [("guest",)]
 
 

@@ -27,7 +27,7 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, Policy, Principal, Trust, read_only
+from countermand import Countermand, Policy, Principal, Trust, compensable, read_only
 from countermand.agents import ServedGraph
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.turn.workflow import RUN_GRAPH
@@ -404,3 +404,43 @@ async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk)
         await decide_approval(await sagas.client(), f"{saga_id}:a{number}", granted=granted, by="grace")
 
     assert ((await saying).ending, desk.made) == ("compensated", [])
+
+
+def test_checkpoints_share_transactions_but_are_stored_before_an_effect(sagas: Countermand) -> None:
+    session = uuid.uuid4().hex
+    stored_at: dict[str, list[str]] = {}
+
+    def stored_steps() -> list[str]:
+        with closing(open_checkpoints(sagas.settings)) as store:
+            saved = store.get_tuple({"configurable": {"thread_id": session}})
+        return [message.text for message in saved.checkpoint["channel_values"].get("messages", [])] if saved else []
+
+    @compensable(undo=lambda: None)
+    def book() -> None:
+        """Book a seat."""
+        stored_at["effect"] = stored_steps()
+
+    async def think(state: MessagesState) -> dict[str, object]:
+        return {"messages": [AIMessage(f"step {len(state['messages'])}")]}
+
+    async def act(_state: MessagesState) -> dict[str, object]:
+        await book.ainvoke({})
+        return {"messages": [AIMessage("booked")]}
+
+    async def wait_long(_state: MessagesState) -> None:
+        async def is_stored() -> bool:
+            return "booked" in stored_steps()
+
+        await until(is_stored)
+
+    builder: Any = StateGraph(MessagesState)
+    builder.add_sequence([*((f"think{no}", think) for no in range(20)), ("act", act), ("wait", wait_long)])
+    served = sagas.serve(builder.add_edge(START, "think0").compile(), name=session)
+
+    assert sagas.chat(served, session=session).say("go").ending == "committed"
+
+    assert stored_at["effect"][-1] == "step 20"
+    with closing(sqlite3.connect(sagas.settings.state_folder / "checkpoints.db")) as database:
+        query = "SELECT count(DISTINCT written), count(*) FROM thread_checkpoints WHERE thread = ? AND namespace = ''"
+        transactions, checkpoints = database.execute(query, [session]).fetchone()
+    assert transactions < checkpoints / 2

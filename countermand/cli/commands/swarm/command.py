@@ -452,7 +452,7 @@ class _Watch:
             for note in _rollbacks_in(batch):
                 stderr().print(note, style="yellow", soft_wrap=True)
         # A canary shows only its own lines, and JSON has each attempt once.
-        shown = set() if self.as_json else {(each.place, each.attempt) for each in batch.state.ended}
+        shown = set[tuple[int, int]]() if self.as_json else {(each.place, each.attempt) for each in batch.state.ended}
         with SwarmProgress(stderr(), self.batch, quiet=self.as_json) as progress:
             async with aclosing(swarms.watch(self.client, self.batch)) as updates:
                 async for now, ended in updates:

@@ -116,7 +116,10 @@ async def test_a_decision_for_a_batch_covers_only_the_calls_that_were_shown(shop
     await until_waiting(3)
 
     waiting = (await pending_approvals(client, batch=shop.batch)).requests
-    assert {request.args["text"] for request in reviewed_among(waiting, review_digest(shown))} == {"ask a", "ask b"}
+    assert {str(request.args["text"]) for request in reviewed_among(waiting, review_digest(shown))} == {
+        "ask a",
+        "ask b",
+    }
 
     await decide_approval(client, shown[0].id, granted=False, by="grace")
     with pytest.raises(NotApprovable, match="nothing was decided"):

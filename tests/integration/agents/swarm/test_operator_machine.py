@@ -241,7 +241,12 @@ def test_no_line_runs_twice_or_unasked_and_the_status_is_true(tmp_path: Path, *,
     stack = AsyncExitStack()
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         shop = runner.run(stack.enter_async_context(open_shop(simulated_settings(tmp_path))))
+
+        class BoundMachine(OperatorMachine):
+            def __init__(self) -> None:
+                super().__init__(runner, shop)
+
         try:
-            run_state_machine_as_test(lambda: OperatorMachine(runner, shop), settings=limits)
+            run_state_machine_as_test(BoundMachine, settings=limits)
         finally:
             runner.run(stack.aclose())

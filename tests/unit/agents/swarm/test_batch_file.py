@@ -4,7 +4,7 @@ import csv
 import io
 import json
 import re
-from typing import Literal
+from typing import Any, Literal
 
 import pytest
 from hypothesis import given
@@ -18,7 +18,7 @@ CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev, 1 load balancers, 1 machines"
 
 
-def read(content: str | bytes, name: str = "orders.jsonl", **options: str) -> Batch:
+def read(content: str | bytes, name: str = "orders.jsonl", **options: Any) -> Batch:
     raw = content.encode() if isinstance(content, str) else content
     return read_batch(io.BytesIO(raw), DEMO, name=name, **options)
 
