@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from countermand import Principal, SagaState, Selection
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import Compensation, ResidualStatus
 from countermand.saga.revocation.preview import Prospect, SagaPreview
 from tests.integration.revocation.application import Application, ToolCall
 from tests.integration.revocation.stores import (
@@ -60,6 +60,11 @@ class LoggedWrite:
     fields: Fields
     saga: str = ""
     step_no: int = 0
+
+    def overwrites(self, earlier: "LoggedWrite") -> bool:
+        """Whether it conflicts with the undo of an earlier write."""
+        are_patches = self.verb == earlier.verb == "patch"
+        return self.key == earlier.key and not (are_patches and self.fields.keys().isdisjoint(earlier.fields))
 
     def apply_to(self, store: Store) -> None:
         """A write is skipped if its object is missing: in the twin, its creation may never have happened."""
@@ -212,11 +217,14 @@ class RevocationMachine(RuleBasedStateMachine):
         """Drop what a revocation has undone from the log."""
         report = self._application.report(saga_id)
         undone = {step.no for step in report.steps if step.compensation in {Compensation.DONE, Compensation.NOOP}}
+        in_conflict = {residual.step_no for residual in report.residuals if residual.status is ResidualStatus.CONFLICT}
         for write in reversed(self._log.copy()):
             later = self._log[self._log.index(write) + 1 :]
             # The undo of that deletion would bring this write back with its object.
             is_deleted = any(other.key == write.key and other.verb == "delete" for other in later)
-            if write.saga == saga_id and write.step_no in undone and not is_deleted:
+            # The undo of a bulk update stops at a conflict only after it has restored the other objects.
+            is_restored = write.step_no in in_conflict and not any(other.overwrites(write) for other in later)
+            if write.saga == saga_id and (write.step_no in undone or is_restored) and not is_deleted:
                 self._log.remove(write)
 
     def _check_has_reason(self, line: SagaPreview) -> None:

@@ -1,8 +1,9 @@
 """No history of sagas, edits and revocations ends in a false report, a lost edit or a needless conflict."""
 
 import uuid
-from collections import Counter
 from pathlib import Path
+
+import pytest
 
 from countermand import Countermand
 from tests.integration.revocation.application import Application
@@ -11,14 +12,12 @@ from tests.integration.revocation.stores import MemoryStore
 from tests.support.own_graphs import simulated_settings
 
 
-def test_a_store_equals_its_twin_that_never_saw_the_revoked_sagas(tmp_path: Path, *, full: bool) -> None:
-    figures = Counter[str]()
-    # Each part has a namespace of its own, because the simulated server slows down as its workflows pile up.
-    for part in range(40 if full else 1):
-        folder = tmp_path / str(part)
-        folder.mkdir()
-        store = MemoryStore()
-        with Countermand(settings=simulated_settings(folder), name=uuid.uuid4().hex) as sagas:
-            figures += run_histories(Application(sagas, store), store, histories=50 if full else 8, part=part)
+# Each part has a namespace of its own, because the simulated server slows down as its workflows pile up.
+@pytest.mark.sampled(every=40)
+@pytest.mark.parametrize("part", range(40))
+def test_a_store_equals_its_twin_that_never_saw_the_revoked_sagas(tmp_path: Path, part: int, *, full: bool) -> None:
+    store = MemoryStore()
+    with Countermand(settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as sagas:
+        figures = run_histories(Application(sagas, store), store, histories=50 if full else 8, part=part)
 
     assert figures["compensated"]

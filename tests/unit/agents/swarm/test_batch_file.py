@@ -18,7 +18,7 @@ CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev, 1 load balancers, 1 machines"
 
 
-def read(content: str | bytes, name: str = "orders.jsonl", **options: Any) -> Batch:
+def read(content: str | bytes, name: str = "orders.jsonl", **options: Any) -> Batch:  # noqa: ANN401 - passed on
     raw = content.encode() if isinstance(content, str) else content
     return read_batch(io.BytesIO(raw), DEMO, name=name, **options)
 
