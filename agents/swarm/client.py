@@ -343,8 +343,8 @@ async def has_worker(client: Client, batch_id: str) -> bool:
 async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStatus, list[EndedAttempt]]]:
     """Yield a batch's status with the attempts that have ended or changed since the last one.
 
-    This ends when no line is left to start, or the batch is paused, and all lines have ended. A line that waits, as
-    for an approval, is not waited for in a paused batch.
+    This ends when no line is left to start, or the batch is paused, and all lines have ended. If an operator has
+    paused the batch, a line that waits, as for an approval, is not waited for.
 
     Raises:
         NoSuchSwarm: There is none.
@@ -387,7 +387,7 @@ async def wait_for_lines(client: Client, sagas: Collection[str], *, seconds: flo
 
 
 async def _watch_swarm(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStatus, Sequence[EndedAttempt]]]:
-    """Query a swarm for as long as it runs and is not paused. That costs much less than a snapshot."""
+    """Query a swarm for as long as it runs. That costs much less than a snapshot."""
     handle = handle_of(client, batch_id)
     cursor = Cursor()
     while True:
@@ -399,8 +399,6 @@ async def _watch_swarm(client: Client, batch_id: str) -> AsyncGenerator[tuple[Sw
             progress = await handle.query(Swarm.progress, cursor, rpc_timeout=QUERY_TIMEOUT)
             cursor = progress.cursor
             yield progress.status, progress.ended
-            if progress.status.paused and progress.status.running == len(progress.status.waits):
-                return
 
         # Waiting for the result ends the pause early if the swarm ends.
         try:

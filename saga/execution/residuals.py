@@ -253,7 +253,7 @@ class ResidualsWorkflow:
         for step in self._held:
             # A step is stopped by its own conflict, or by that of the step which it waits for.
             blocker = waiting.get(step, step)
-            if blocker.conflict is not None and step.tool.is_restorable:
+            if blocker.conflict is not None and step.tool.reads_first:
                 unlocked.append(step)
         self._ledger.locks.release(unlocked)
 

@@ -38,7 +38,7 @@ from countermand.saga.model.reports import ResidualStatus, SagaState
 from countermand.saga.model.retries import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.wording import as_one_line, for_developer, without_detail
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.sagas import SagaDetail, read_saga, read_state
 from countermand.saga.recovery.undo_saga import InJob, NotRevocable, Revoked, revoke_as
 from countermand.saga.revocation.preview import Forecast, Forecaster, Look, Prospect, SagaPreview, Totals
 from countermand.saga.revocation.selection import CHOOSE, ChosenSaga, ChosenStep, Cursor, Page, Selection
@@ -456,7 +456,15 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
             await asyncio.sleep(_POLL_SECONDS)
             saga = await read_saga(activity.client(), saga_id)
             state, residuals = saga.state or state, saga.residuals
+            if await _waits_for_person(saga):
+                break
         return state
+
+
+async def _waits_for_person(saga: SagaDetail) -> bool:
+    """Whether a saga's undos wait for the lock of a saga that needs attention."""
+    holders = [await read_state(activity.client(), wait.holder) for wait in saga.lock_waits]
+    return SagaState.NEEDS_ATTENTION in holders
 
 
 async def _check_not_reused(saga_id: str, execution: str) -> None:

@@ -21,7 +21,18 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
-from countermand import Countermand, Execution, Guarantees, Policy, Principal, Selection, irreversible, restorable
+from countermand import (
+    Countermand,
+    Execution,
+    Guarantees,
+    Policy,
+    Principal,
+    Selection,
+    ToolRefused,
+    compensable,
+    irreversible,
+    restorable,
+)
 from countermand.operations import NotRevocable
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.log import LOG_FILE
@@ -220,6 +231,28 @@ def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path) -> 
 
     assert not all_are_writing.broken
     assert all(value == {"label": "new"} for value in labels.values())
+
+
+def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Countermand) -> None:
+    seats: list[str] = []
+
+    def release(seat: str) -> None:
+        if seat == "stuck":
+            raise ToolRefused("it can't be released")
+        seats.remove(seat)
+
+    @compensable(undo=release, locks="plane")
+    def book(seat: str) -> None:
+        """Book a seat."""
+        seats.append(seat)
+
+    team = Team(own)
+    own.add(book)
+    older, newer = (team.commit(partial(book, seat)) for seat in ("1A", "stuck"))
+
+    report = team.confirm(team.preview())
+
+    assert (outcomes(report), seats) == ({newer: "needs_attention", older: "compensating"}, ["1A", "stuck"])
 
 
 def test_objects_of_two_kinds_with_one_id_are_not_confused(team: Team) -> None:
