@@ -245,8 +245,8 @@ class ResidualsWorkflow:
     def _unlock_conflicts(self) -> None:
         """Let other sagas change an object while its conflict waits for a person, which may take days.
 
-        Only the steps of ``restorable`` tools can allow that. Their undos compare the values again, and so would
-        notice another saga's change.
+        Only the steps of tools that read their object can allow that. Their undos compare the values again, and so
+        would notice another saga's change.
         """
         waiting = waiting_undos(self._steps)
         unlocked: list[Step] = []

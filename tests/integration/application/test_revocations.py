@@ -242,13 +242,13 @@ def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Counter
         seats.remove(seat)
 
     @compensable(undo=release, locks="plane")
-    def book(seat: str) -> None:
+    def book_seat(seat: str) -> None:
         """Book a seat."""
         seats.append(seat)
 
     team = Team(own)
-    own.add(book)
-    older, newer = (team.commit(partial(book, seat)) for seat in ("1A", "stuck"))
+    own.add(book_seat)
+    older, newer = (team.commit(partial(book_seat, seat)) for seat in ("1A", "stuck"))
 
     report = team.confirm(team.preview())
 
