@@ -410,8 +410,8 @@ class _Buffer:
 class BufferedRunSaver(RunSaver):
     """Keeps a run's checkpoints in memory until something depends on them, and then stores them in one transaction.
 
-    Most supersteps only route, or call a model. If the run is lost before they are stored, the next run repeats them,
-    and no effect. So the buffer is flushed:
+    Most supersteps only route, or call a model. If the run is lost before they are stored, the next run repeats
+    them, which has no effect at any provider. So the buffer is flushed:
 
     - before a tool with an effect starts, and before the run ends;
     - before a read that may need it, and before any write that is not buffered;

@@ -14,7 +14,7 @@ keep their places; lines that it adds come last. A line counts as *placed*, like
 
 import hashlib
 import re
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from pathlib import PurePath
@@ -34,6 +34,8 @@ FILE_MEMO = "file"
 
 MAX_BATCHES = 20
 """How many batches with the same file name are compared, newest first."""
+
+_OTHER_OPTIONS = "has run with another user or configuration: pass the same options as before"
 
 STANDARD_INPUT = "-"
 """The name of standard input on the command line."""
@@ -89,7 +91,7 @@ class Amendment:
         Such a line is refused because it is unclear whether the user wants both versions.
         """
         last_attempts = state.ended.last()
-        refused: list[BadLine] = []
+        refused = [*self._added_with_other_options(state)]
         for place in sorted(self.reworded):
             line = self.lines[place]
             if not state.may_have_effect(place):
@@ -98,11 +100,18 @@ class Amendment:
                 reason = f"saga {saga} is still running: wait for its end, or cancel the batch"
             elif place < len(self.before) and self.before[place].text == line.text:
                 # The operator has probably forgotten an option, and a new id would repeat the effect.
-                reason = f"{line.id!r} has run with another user or configuration: pass the same options as before"
+                reason = f"{line.id!r} {_OTHER_OPTIONS}"
             else:
                 reason = _why_placed(state.batch.id, line, last_attempts[place])
             refused.append(BadLine(number=line.number, field="id", reason=reason))
         return tuple(refused)
+
+    def _added_with_other_options(self, state: SwarmState) -> Iterator[BadLine]:
+        """Find lines that only look new, because an option was forgotten: a default id includes a line's user."""
+        placed = {line.text: line for place, line in enumerate(self.before) if state.may_have_effect(place)}
+        for line in self.lines[len(self.before) :]:
+            if line.text in placed and placed[line.text].configured != line.configured:
+                yield BadLine(number=line.number, field="id", reason=f"this line {_OTHER_OPTIONS}")
 
     def apply(self, state: SwarmState) -> SwarmState:
         """The state in which the file's lines are queued that are corrected, or have never run."""

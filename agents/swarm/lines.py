@@ -55,6 +55,11 @@ class Line(Frozen):
         return self.text, self.user, *sorted(self.configurable.items()), None, *sorted(self.context.items())
 
     @property
+    def configured(self) -> tuple[object, ...]:
+        """Which of its user and its configuration a line has. That depends only on the options of its command."""
+        return self.user is not None, sorted(self.configurable), sorted(self.context)
+
+    @property
     def request_digest(self) -> str:
         """The digest of the ``request``, which the record of the line's saga keeps."""
         return digest(self.model_dump(include={"text", "user", "configurable", "context"}))

@@ -451,8 +451,9 @@ class _Watch:
         if not self.as_json:
             for note in _rollbacks_in(batch):
                 stderr().print(note, style="yellow", soft_wrap=True)
-        # A canary shows only its own lines, and JSON has each attempt once.
-        shown = set[tuple[int, int]]() if self.as_json else {(each.place, each.attempt) for each in batch.state.ended}
+        # JSON has each attempt once. A canary shows only those that its own swarm has made.
+        began = None if self.as_json else await read_start_state(self.client, self.batch)
+        shown = {(each.place, each.attempt) for each in (began.ended if began else ())}
         with SwarmProgress(stderr(), self.batch, quiet=self.as_json) as progress:
             async with aclosing(swarms.watch(self.client, self.batch)) as updates:
                 async for now, ended in updates:

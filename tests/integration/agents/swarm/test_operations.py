@@ -60,7 +60,8 @@ async def test_a_revoked_line_runs_again_only_if_it_is_corrected_or_asked_for(sh
     assert shop.ordered == ["ok a", "ok better"]
 
 
-async def test_a_forgotten_option_is_not_answered_with_the_advice_to_repeat_the_line(shop: Shop) -> None:
+@pytest.mark.parametrize("second_id", ["a", "text-1f"], ids=["given id", "default id"])
+async def test_a_line_is_not_repeated_because_an_option_was_forgotten(shop: Shop, second_id: str) -> None:
     line = Line(number=1, id="a", text="ok a", user="ada")
     queue = swarms.queue_of_swarms(shop.sagas.task_queue)
     await swarms.start(await shop.client(), shop.batch, [line], SwarmSettings(graph=shop.graph), task_queue=queue)
@@ -68,7 +69,7 @@ async def test_a_forgotten_option_is_not_answered_with_the_advice_to_repeat_the_
     await shop.watch()
 
     with pytest.raises(swarms.AlreadyPlaced, match="another user or configuration: pass the same options"):
-        await shop.run({"a": "ok a"})
+        await shop.run({second_id: "ok a"})
 
 
 async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_path: Path) -> None:
