@@ -86,7 +86,7 @@ def test_a_revocation_frees_the_days_limit_only_if_the_money_comes_back(sagas: C
     for pay, what in ((pay_refundably, "refunded"), (pay_for_good, "gone")):
         with sagas.transaction(policy=PER_DAY, principal=principal) as saga:
             pay(what)
-        sagas.revoke(saga.id, by="ada", reason="cancelled")
+        sagas.revoke(saga.id, by="ada", reason="cancelled", scope=principal)
     with pytest.raises(SagaRolledBack), sagas.transaction(policy=PER_DAY, principal=principal):
         pay_for_good("too much")
 

@@ -242,7 +242,7 @@ def test_an_action_that_is_refused_or_undone_runs_again(owner: Countermand, desk
     assert _roll_back(owner, ada, desk.book, "car").cause
     assert "no cars" in str(_roll_back(owner, ada, desk.book, "car").cause)
     _roll_back(owner, ada, desk.book, "seat")
-    owner.revoke(_commit(owner, ada, desk.book, "seat")[1].id, by="grace", reason="a mistake")
+    owner.revoke(_commit(owner, ada, desk.book, "seat")[1].id, by="grace", reason="a mistake", scope=ada)
     _commit(owner, ada, desk.book, "seat")
     assert (desk.made, desk.booked) == (["seat"] * 3, ["seat"])
 
@@ -258,7 +258,7 @@ async def test_a_repeat_never_undoes_the_first_effect(owner: Countermand, desk: 
     async with owner.transaction(principal=ada) as revoked:
         desk.book("seat")
         desk.book("meal")
-    await owner.arevoke(revoked.id, by="grace", reason="a mistake")
+    await owner.arevoke(revoked.id, by="grace", reason="a mistake", scope=ada)
 
     agent = owner.wrap(desk.agent("book:seat book:taxi", checkpointer=InMemorySaver()))
     async with owner.transaction(principal=ada) as terminated:
@@ -332,11 +332,15 @@ def test_a_repeat_needs_no_approval_or_budget_and_is_no_pivot(sagas: Countermand
     assert (sent, desk.booked) == (["mail"], ["seat"])
 
 
-def test_it_is_right_while_the_record_is_behind(owner: Countermand, desk: Desk, ada: Principal) -> None:
+async def test_it_is_right_while_the_record_is_behind(owner: Countermand, desk: Desk, ada: Principal) -> None:
+    client = await owner.client()
     recorded = _commit(owner, ada, desk.book, "bed")[1]
+    # A saga writes its record after it has reported its commit, and a revocation by id needs that record.
+    await client.get_workflow_handle(recorded.id).result()
+
     with _failing(owner, "audit_receipts"):
         _commit(owner, ada, desk.book, "seat")
-        owner.revoke(recorded.id, by="grace", reason="a mistake")
+        await owner.arevoke(recorded.id, by="grace", reason="a mistake", scope=ada)
         with owner.transaction(principal=ada):
             desk.book("seat")
             desk.book("bed")

@@ -106,8 +106,9 @@ async def test_a_call_its_probe_and_its_revocation_get_the_principal(entry_point
     job = Job(id=account, groups=in_turn(account, "debit", amount=UNANSWERED))
     await entry_points.chat(job)
 
+    saga_id = await entry_points.saga_id
     await revoke(
-        entry_points.client, await entry_points.saga_id, by="grace", actor="operator:grace", reason="a mistake"
+        entry_points.client, saga_id, by="grace", actor="operator:grace", reason="mistake", scope=job.principal
     )
 
     assert principals[account] == {(role, job.principal) for role in ("call", "probe", "undo")}
