@@ -400,7 +400,7 @@ def _config_naming(checkpoint: Checkpoint, config: RunnableConfig) -> RunnableCo
 
 
 @dataclass
-class _Buffer:
+class _CheckpointBuffer:
     """Rows that are not stored yet. ``head`` is the newest checkpoint of the outermost graph among them."""
 
     rows: list[SerializedRow] = field(default_factory=list[SerializedRow])
@@ -425,7 +425,7 @@ class BufferedRunSaver(RunSaver):
     ) -> None:
         super().__init__(store, thread, turn, ahead, head=head, cached=cached)
         self._sql = store
-        self._buffer = _Buffer()
+        self._buffer = _CheckpointBuffer()
         # The graph's loop takes only the first lock, which is never held during a transaction.
         self._buffer_lock = threading.Lock()
         self._flush_lock = threading.RLock()
@@ -487,7 +487,7 @@ class BufferedRunSaver(RunSaver):
         with self._flush_lock:
             with self._buffer_lock:
                 buffer = self._buffer
-                self._buffer = _Buffer()
+                self._buffer = _CheckpointBuffer()
             if not buffer.rows or not self._ahead.may_write():
                 return
             with self._ahead.lost_in_outage():
@@ -504,7 +504,7 @@ class BufferedRunSaver(RunSaver):
             buffer.head = head or buffer.head
             self._written_namespaces.add(namespace)
 
-    def _flush_when_due(self, buffer: _Buffer) -> None:
+    def _flush_when_due(self, buffer: _CheckpointBuffer) -> None:
         def flush() -> None:
             # ``lost_in_outage`` has given the error to the transaction, which ends the run.
             with suppress(Exception):

@@ -24,7 +24,7 @@ from temporalio.client import Client
 
 from countermand.agents.swarm.batch_file import BadLine
 from countermand.agents.swarm.lines import Line, saga_id
-from countermand.agents.swarm.snapshot import BatchSnapshot, Change, NoSuchSwarm, read_snapshot
+from countermand.agents.swarm.snapshot import AttemptUpdate, BatchSnapshot, NoSuchSwarm, read_snapshot
 from countermand.agents.swarm.state import CANCELLED, EndedAttempt, SwarmState
 from countermand.agents.turn.ending import Ending
 from countermand.saga.model.ids import SWARM
@@ -73,7 +73,7 @@ class Amendment:
         """Whether the file differs from the one that a batch is running."""
         return self.adds_lines or bool(self.corrected) or self.omitted != state.omitted
 
-    def compared_with(self, changes: Sequence[Change]) -> Self:
+    def compared_with(self, changes: Sequence[AttemptUpdate]) -> Self:
         """Count the added lines as reworded whose last attempt, as its record shows, was for another request."""
         last_changes = {change.attempt.place: change for change in changes}
         reworded = set(self.reworded)

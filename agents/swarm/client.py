@@ -44,7 +44,7 @@ from countermand.agents.swarm.state import (
     SwarmStatus,
     status_of,
 )
-from countermand.agents.swarm.workflow import Cursor, Swarm
+from countermand.agents.swarm.workflow import ProgressCursor, Swarm
 from countermand.agents.turn.ending import Ending
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import bounded_gather, if_found, owned_by, quoted
@@ -331,7 +331,7 @@ async def has_worker(client: Client, batch_id: str) -> bool:
     """Whether a worker answers for a swarm, or the swarm needs none because it has closed."""
     try:
         await handle_of(client, batch_id).query(
-            Swarm.progress, Cursor(), reject_condition=QueryRejectCondition.NOT_OPEN, rpc_timeout=QUERY_TIMEOUT
+            Swarm.progress, ProgressCursor(), reject_condition=QueryRejectCondition.NOT_OPEN, rpc_timeout=QUERY_TIMEOUT
         )
     except WorkflowQueryRejectedError:
         return True
@@ -389,7 +389,7 @@ async def wait_for_lines(client: Client, sagas: Collection[str], *, seconds: flo
 async def _watch_swarm(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStatus, Sequence[EndedAttempt]]]:
     """Query a swarm for as long as it runs. That costs much less than a snapshot."""
     handle = handle_of(client, batch_id)
-    cursor = Cursor()
+    cursor = ProgressCursor()
     while True:
         # No worker may be available, or Temporal may be restarting.
         with suppress(RPCError, WorkflowQueryFailedError):

@@ -113,7 +113,7 @@ def recorded_money(record: ClosedSaga, tools: Toolset) -> MoneyMoved:
 
 def _add_up(steps: Sequence[StepReport], amounts: Sequence[tuple[str, Money]], tools: Toolset) -> MoneyMoved:
     """Add up a saga's money. ``amounts`` has the tool and the amount of each step that is done, in their order."""
-    payments = _Payments(steps, amounts, tools)
+    payments = _PaymentTotals(steps, amounts, tools)
     for step in steps:
         # A repeated step has only got the result of an earlier call.
         if not step.repeated:
@@ -121,7 +121,7 @@ def _add_up(steps: Sequence[StepReport], amounts: Sequence[tuple[str, Money]], t
     return MoneyMoved(taken=payments.taken, returned=payments.returned)
 
 
-class _Payments:
+class _PaymentTotals:
     """Adds up the money of a saga's steps, by their tools' ``money`` declarations."""
 
     def __init__(self, steps: Sequence[StepReport], amounts: Sequence[tuple[str, Money]], tools: Toolset) -> None:

@@ -139,9 +139,9 @@ async def _with_started_lines(client: Client, state: SwarmState, started: Sequen
     state = state.with_queue({*state.queue, *state.running} - sagas.keys() - set(state.omitted))
     state = state.model_copy(update={"running": sagas, "waits": waits})
 
-    async def read_end(line: _StartedLine) -> Change:
+    async def read_end(line: _StartedLine) -> AttemptUpdate:
         end = end_of(await read_result(client, line.saga.id), tools_of(client))
-        return Change(EndedAttempt(line.place, line.attempt, end.state), end.money)
+        return AttemptUpdate(EndedAttempt(line.place, line.attempt, end.state), end.money)
 
     closed = [line for line in started if line.saga.close_time is not None]
     return with_changes(state, await bounded_gather(read_end, closed))
@@ -173,7 +173,7 @@ async def _find_started(client: Client, state: SwarmState, lines: Sequence[Line]
 # What the lines' records know.
 
 
-class Change(NamedTuple):
+class AttemptUpdate(NamedTuple):
     """An attempt that a batch's state lacks, or has with another ending.
 
     Attributes:
@@ -187,13 +187,13 @@ class Change(NamedTuple):
     request: str = ""
 
 
-def with_changes(state: SwarmState, changes: Sequence[Change]) -> SwarmState:
+def with_changes(state: SwarmState, changes: Sequence[AttemptUpdate]) -> SwarmState:
     """The state with the changes applied, which are in the order of each line's attempts."""
     money = reduce(MoneyMoved.plus, (change.money for change in changes), MoneyMoved())
     return state.with_ended([change.attempt for change in changes], money)
 
 
-async def read_changes(client: Client, state: SwarmState, lines: Sequence[Line]) -> list[Change]:
+async def read_changes(client: Client, state: SwarmState, lines: Sequence[Line]) -> list[AttemptUpdate]:
     """Compare a batch's state with the records of its sagas. Only a record that differs is read, and verified."""
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
@@ -210,7 +210,7 @@ async def read_changes(client: Client, state: SwarmState, lines: Sequence[Line])
         if is_new or (last and number == last.attempt and last.state.saga_state is not saga_state):
             differing.append((places[line_id], number))
 
-    async def read(attempt: tuple[int, int]) -> Change | None:
+    async def read(attempt: tuple[int, int]) -> AttemptUpdate | None:
         place, number = attempt
         last = last_attempts.get(place)
         known = last.state if last and last.attempt == number else None
@@ -219,7 +219,9 @@ async def read_changes(client: Client, state: SwarmState, lines: Sequence[Line])
     return [change for change in await bounded_gather(read, sorted(differing)) if change]
 
 
-async def _read_change(client: Client, saga: str, place: int, number: int, known: Ending | None) -> Change | None:
+async def _read_change(
+    client: Client, saga: str, place: int, number: int, known: Ending | None
+) -> AttemptUpdate | None:
     """Read an attempt's record. ``known`` is the ending that the batch's state has for the attempt, if any."""
     record = await read_closed(client, saga)
     if record is None:
@@ -231,7 +233,7 @@ async def _read_change(client: Client, saga: str, place: int, number: int, known
         # The sums have what the saga has returned. Its later refunds are added once, when they are complete.
         is_completed_now = ending in _UNDONE and known not in _UNDONE
         money = money.since(await _counted_money(client, saga, known, money)) if is_completed_now else MoneyMoved()
-    return Change(EndedAttempt(place, number, ending), money, record.request)
+    return AttemptUpdate(EndedAttempt(place, number, ending), money, record.request)
 
 
 async def _counted_money(client: Client, saga: str, known: Ending, recorded: MoneyMoved) -> MoneyMoved:

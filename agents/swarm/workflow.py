@@ -40,7 +40,7 @@ _SHORTEST_STREAK = 5
 _LONGEST_LINE = timedelta(days=365)
 
 
-class Cursor(Frozen):
+class ProgressCursor(Frozen):
     """How many of the attempts that have ended a client has read, in one generation of a swarm."""
 
     generation: int = 0
@@ -52,7 +52,7 @@ class SwarmProgress(Frozen):
 
     status: SwarmStatus
     ended: tuple[EndedAttempt, ...]
-    cursor: Cursor
+    cursor: ProgressCursor
 
 
 @workflow.defn(name="Swarm", sandboxed=False)
@@ -111,12 +111,12 @@ class Swarm:
             self._waits[saga] = wait
 
     @workflow.query(name="countermand.progress")
-    def progress(self, after: Cursor) -> SwarmProgress:
+    def progress(self, after: ProgressCursor) -> SwarmProgress:
         """The status, and the next attempts that have ended after a cursor."""
         generation = self._start.generation
         first = after.attempts if after.generation == generation else 0
         ended = self._ended.part(first, first + _ENDED_PER_QUERY)
-        cursor = Cursor(generation=generation, attempts=first + len(ended))
+        cursor = ProgressCursor(generation=generation, attempts=first + len(ended))
         return SwarmProgress(status=status_of(self._state()), ended=ended, cursor=cursor)
 
     # When lines are started.

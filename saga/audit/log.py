@@ -126,7 +126,7 @@ class Salts:
         self._engine.dispose()
 
 
-class Record(Protocol):
+class WritableRecord(Protocol):
     """A saga's record, which is written in the transaction of its receipt."""
 
     @classmethod
@@ -136,11 +136,11 @@ class Record(Protocol):
 
 
 @dataclass(frozen=True)
-class _Append:
+class _PendingAppend:
     """An append that waits for its transaction."""
 
     entries: SagaEntries
-    record: Record | None
+    record: WritableRecord | None
     receipt: Future[Receipt] = field(default_factory=Future[Receipt])
 
     @property
@@ -148,10 +148,10 @@ class _Append:
         return self.entries.saga_id
 
 
-class _Salted(NamedTuple):
+class _SaltedEntries(NamedTuple):
     """The entries of an append as the log stores them, with their digests."""
 
-    append: _Append
+    append: _PendingAppend
     bodies: list[bytes]
     digests: list[str]
 
@@ -198,7 +198,7 @@ class AuditLog:
         self._keyring = keyring
         self._heads = heads
         self._witness = witness
-        self._waiting: deque[_Append] = deque()
+        self._waiting: deque[_PendingAppend] = deque()
         self._writer = ThreadPoolExecutor(1, "countermand-audit")
 
     @classmethod
@@ -233,7 +233,7 @@ class AuditLog:
             record_retention=record_retention,
         )
 
-    def append(self, saga_id: str, entries: Sequence[Entry], record: Record | None = None) -> Receipt:
+    def append(self, saga_id: str, entries: Sequence[Entry], record: WritableRecord | None = None) -> Receipt:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
@@ -246,9 +246,9 @@ class AuditLog:
         """
         return self.submit(saga_id, entries, record).result()
 
-    def submit(self, saga_id: str, entries: Sequence[Entry], record: Record | None = None) -> Future[Receipt]:
+    def submit(self, saga_id: str, entries: Sequence[Entry], record: WritableRecord | None = None) -> Future[Receipt]:
         """Begin an ``append`` without waiting for it. The future has its receipt once that is durable, or its error."""
-        append = _Append(SagaEntries(saga_id=saga_id, entries=tuple(entries)), record)
+        append = _PendingAppend(SagaEntries(saga_id=saga_id, entries=tuple(entries)), record)
         self._waiting.append(append)
         # Each task takes at least one waiting append, so none is left over. Most find that an earlier task took theirs.
         self._writer.submit(self._commit_next_group)
@@ -266,7 +266,7 @@ class AuditLog:
 
     def _commit_next_group(self) -> None:
         """Take the oldest waiting appends, at most one of each saga, and write them."""
-        group: dict[str, _Append] = {}
+        group: dict[str, _PendingAppend] = {}
         while self._waiting and len(group) < _LARGEST_GROUP and self._waiting[0].saga_id not in group:
             append = self._waiting.popleft()
             if append.receipt.set_running_or_notify_cancel():
@@ -274,7 +274,7 @@ class AuditLog:
         if group:
             self._commit([*group.values()])
 
-    def _commit(self, group: Sequence[_Append]) -> None:
+    def _commit(self, group: Sequence[_PendingAppend]) -> None:
         """Write a group, and give each of its callers a receipt or an error."""
         try:
             written = self._write(group)
@@ -292,7 +292,7 @@ class AuditLog:
             for append in group:
                 append.receipt.set_result(written.receipts[append.saga_id])
 
-    def _write(self, group: Sequence[_Append]) -> _Written:
+    def _write(self, group: Sequence[_PendingAppend]) -> _Written:
         """Write the entries of a group in one transaction, except those that the log has."""
         saga_ids = [append.saga_id for append in group]
         salts = self._salts.get_or_create(saga_ids)
@@ -309,7 +309,7 @@ class AuditLog:
                 earlier[saga_id][content] = body
 
             receipts: dict[str, Receipt] = {}
-            new: list[_Salted] = []
+            new: list[_SaltedEntries] = []
             for each in salted:
                 if body := earlier[each.append.saga_id].get(content_hash(each.digests)):
                     receipts[each.append.saga_id] = Receipt.model_validate_json(body)
@@ -324,7 +324,7 @@ class AuditLog:
             return _Written(receipts | added, head, log_id)
 
     def _add_receipts(
-        self, connection: Connection, new: Sequence[_Salted], earlier: Mapping[str, Mapping[str, str]]
+        self, connection: Connection, new: Sequence[_SaltedEntries], earlier: Mapping[str, Mapping[str, str]]
     ) -> tuple[dict[str, Receipt], TreeHead]:
         """Store entries with their records and receipts as the next leaves. Returns the receipts and the last head."""
         now = datetime.now(UTC)
@@ -389,9 +389,9 @@ class AuditLog:
             show_to_witness(self._witness, head)
 
 
-def _salted(append: _Append, salt: bytes) -> _Salted:
+def _salted(append: _PendingAppend, salt: bytes) -> _SaltedEntries:
     bodies = [serialize_entry(entry, salt) for entry in append.entries.entries]
-    return _Salted(append, bodies, [sha256(body) for body in bodies])
+    return _SaltedEntries(append, bodies, [sha256(body) for body in bodies])
 
 
 # Published tree heads: a file that the log's writer can only append to reveals truncation, rollback and forks.

@@ -450,12 +450,14 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
 
         # While an undo is retried or checked again, it and those of older sagas would take each other for conflicts.
-        state, residuals = report.state, report.residuals
+        state = report.state
+        residuals = report.residuals
         deadline = datetime.now(UTC) + _OUTAGE_TIMEOUT
         while any(each.status in _ENDS_SOON for each in residuals) and datetime.now(UTC) < deadline:
             await asyncio.sleep(_POLL_SECONDS)
             saga = await read_saga(activity.client(), saga_id)
-            state, residuals = saga.state or state, saga.residuals
+            state = saga.state or state
+            residuals = saga.residuals
             if await _waits_for_person(saga):
                 break
         return state

@@ -222,7 +222,7 @@ async def run(
             principal=Principal(user=local_user()),
             options=options_of(responder.settings),
         ).model_copy(update=given_settings)
-        watch = _Watch(client, name, as_json=json_output, shows_answers=bool(options.limit))
+        watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
         async with watch.pausing_if_interrupted(settings):
             try:
                 with stderr().status(f"storing {len(read.lines):,} lines"):
@@ -270,7 +270,7 @@ async def resume(
     responder = _named_responder(graph, team)
     async with _client_for(responder) as client:
         settings = await _settings_of(client, batch, responder)
-        watch = _Watch(client, batch, as_json=json_output, shows_answers=bool(options.limit))
+        watch = _BatchWatcher(client, batch, as_json=json_output, shows_answers=bool(options.limit))
         async with watch.pausing_if_interrupted(settings):
             await swarms.resume(client, batch, retry=options.retry, changes=changes)
             return await watch.serve_and_show(responder)
@@ -348,7 +348,7 @@ async def cancel(
         while not await swarms.wait_for_lines(client, sagas, seconds=_CHECK_WORKER_EVERY):
             if is_left_to_others and await swarms.lacks_worker(client, sagas):
                 raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
-        return await _Watch(client, batch, as_json=json_output).show()
+        return await _BatchWatcher(client, batch, as_json=json_output).show()
 
 
 def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
@@ -393,7 +393,7 @@ def _exit_code(endings: Iterable[Ending], *, unfinished: int) -> int:
 
 
 @dataclass(frozen=True)
-class _Watch:
+class _BatchWatcher:
     """Shows a batch until it ends or pauses.
 
     Attributes:
