@@ -7,6 +7,7 @@ alone and then during a swarm.
 
 import argparse
 import asyncio
+import gc
 import json
 import os
 import sys
@@ -98,6 +99,9 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
         plugins=[LangGraphPlugin(graphs={PLAIN_GRAPH: plain_graph()})],
     )
     async with providers_at(world_url), run_workers(client, task_queue=QUEUE, queues=queues), plain:
+        # As in ``countermand worker``. The plain graph runs in this process too.
+        gc.freeze()
+        gc.set_threshold(20_000)
         print(f"{READY_PREFIX}serving", flush=True)
         await asyncio.Event().wait()
 

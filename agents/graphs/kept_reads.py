@@ -16,12 +16,12 @@ from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.transaction import Transaction, logger
 from countermand.agents.graphs.endings import GraphRun
-from countermand.agents.graphs.threads import Thread
+from countermand.agents.graphs.threads import NAMESPACE_PREFIX, Thread
 
-_TAINTED = "countermand_tainted"
+_TAINTED = f"{NAMESPACE_PREFIX}tainted"
 """The namespace of an empty checkpoint that marks a thread as having read untrusted text, on any branch."""
 
-_IDS = "countermand_ids_"
+_IDS = f"{NAMESPACE_PREFIX}ids_"
 """Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned."""
 
 

@@ -24,9 +24,9 @@ from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
 
 from countermand.agents.calls.caller import Caller
 from countermand.agents.calls.transaction import logger
-from countermand.agents.graphs.threads import Thread
+from countermand.agents.graphs.threads import NAMESPACE_PREFIX, Thread
 
-_NAMESPACE = "countermand_marks"
+_NAMESPACE = f"{NAMESPACE_PREFIX}marks"
 
 _FIRST = "00000000-0000-6000-8000-000000000000"
 """The id of a thread's first mark. It sorts before all others, and stands for no run that has ended."""

@@ -252,7 +252,9 @@ def _digest_of(messages: Sequence[BaseMessage]) -> str:
     """The digest of a prompt or an answer. It leaves out the messages' own ids and their metadata."""
 
     def content_of(message: BaseMessage) -> list[object]:
-        parts = [getattr(message, part, None) for part in _PARTS]
+        # ``getattr`` is slow for an attribute that a pydantic model lacks.
+        fields = vars(message)
+        parts = [fields.get(part) for part in _PARTS]
         return [message.type, message.content, *parts]  # pyright: ignore[reportUnknownMemberType]
 
     return fast_digest([content_of(message) for message in messages])

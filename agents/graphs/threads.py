@@ -54,6 +54,9 @@ from countermand.saga.policy.limits import SessionState
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
 
+NAMESPACE_PREFIX = "countermand_"
+"""Begins the name of each checkpoint namespace in which Countermand keeps data of its own."""
+
 _EDITS = {"update", "fork"}
 """The sources of the checkpoints that no task has written."""
 

@@ -42,6 +42,7 @@ from typing_extensions import override
 from countermand.agents.calls.caller import SyncCaller
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.transaction import Served, Transaction
+from countermand.agents.graphs.threads import NAMESPACE_PREFIX
 from countermand.cache.checkpoints import BlockingSaver, SerializedRow, SqlSaver
 from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
@@ -441,7 +442,7 @@ class BufferedRunSaver(RunSaver):
     ) -> RunnableConfig:
         namespace = config["configurable"].get("checkpoint_ns", "")
         # Countermand's own namespaces have notes that must be durable when their write returns.
-        if self._ahead.has_unsaved_risk or namespace.startswith("countermand_"):
+        if self._ahead.has_unsaved_risk or namespace.startswith(NAMESPACE_PREFIX):
             return await super().aput(config, checkpoint, metadata, new_versions)
         with self._ahead.writing(namespace, checkpoint["id"]), self._ahead.lost_in_outage():
             row = self._sql.serialize_checkpoint(config, checkpoint, self._with_decisions(metadata))

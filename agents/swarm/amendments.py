@@ -14,28 +14,29 @@ keep their places; lines that it adds come last. A line counts as *placed*, like
 
 import hashlib
 import re
-from collections.abc import AsyncGenerator, Iterator, Sequence
-from contextlib import aclosing, suppress
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import NamedTuple, Self
 
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.agents.swarm.batch_file import BadLine
 from countermand.agents.swarm.lines import Line, saga_id
 from countermand.agents.swarm.snapshot import AttemptUpdate, BatchSnapshot, NoSuchSwarm, read_snapshot
 from countermand.agents.swarm.state import CANCELLED, EndedAttempt, SwarmState
+from countermand.agents.swarm.workflow import PAUSED_MEMO
 from countermand.agents.turn.ending import Ending
+from countermand.saga.history.requests import owner_query
 from countermand.saga.model.ids import SWARM
-
-FILE_MEMO = "file"
-"""The key of the file's name in the Temporal memo of a swarm's workflow, which a list of workflows shows."""
-
-MAX_BATCHES = 20
-"""How many batches with the same file name are compared, newest first."""
+from countermand.saga.model.types import Principal
+from countermand.saga.model.wording import counted
 
 _OTHER_OPTIONS = "has run with another user or configuration: pass the same options as before"
+
+_MAX_LISTED = 5
 
 STANDARD_INPUT = "-"
 """The name of standard input on the command line."""
@@ -159,14 +160,19 @@ def _why_placed(batch: str, line: Line, ended: EndedAttempt) -> str:
     )
 
 
-# Finds the lines of a file that another batch with the same file name has already placed.
+# Finds the lines of a file that another batch has already placed.
 
 
-class Duplicates(NamedTuple):
+class DuplicateLines(NamedTuple):
     """Lines that another batch has run with effects, or may still run."""
 
     batch: str
     lines: tuple[Line, ...]
+
+    def __str__(self) -> str:
+        ids = ", ".join(line.id for line in self.lines[:_MAX_LISTED])
+        more = ", …" if len(self.lines) > _MAX_LISTED else ""
+        return f"batch {self.batch} also has {counted(len(self.lines), 'line')} of this file ({ids}{more})"
 
 
 def default_batch_id(file: str, lines: Sequence[Line]) -> str:
@@ -175,59 +181,72 @@ def default_batch_id(file: str, lines: Sequence[Line]) -> str:
     return f"{_stem(file)}-{hashlib.sha256(content.encode()).hexdigest()[:12]}"
 
 
-async def find_duplicates(client: Client, file: str, batch_id: str, lines: Sequence[Line]) -> Duplicates | None:
-    """Find lines of a file that another batch with the same file name has placed, or may still place.
+async def find_duplicates(
+    client: Client, batch_id: str, lines: Sequence[Line], *, tenant: str
+) -> DuplicateLines | None:
+    """Find lines with the same id and request that another batch of the tenant has placed, or may still place.
 
-    Say a user corrects one line and runs the file again without ``--batch``. That makes a new batch, which would place
-    all the other lines a second time.
+    Say a user corrects one line, saves the file as ``orders-fixed.csv``, and runs that. This makes a new batch, which
+    would place all the other lines a second time.
 
-    Returns the matches in the newest batch that has any, or None. Lines that ``batch_id`` already has are not compared.
-    Temporal's visibility store lags a little, so two batches that start at the same moment may not find each other.
-
-    Args:
-        client: A client that was connected with ``CountermandPlugin``.
-        file: The file's name, without its folder.
-        batch_id: The batch to run.
-        lines: The file's lines.
+    Returns the matches in one such batch, or None. Lines that ``batch_id`` already has are not compared. Temporal's
+    visibility store lags a little, so two batches that start at the same moment may not find each other.
     """
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
     own_ids: set[str] = set()
     with suppress(NoSuchSwarm):
         own_ids = {line.id for line in (await read_snapshot(client, batch_id)).lines}
-    new = [line for line in lines if line.id not in own_ids]
+    new = {line.request_digest: line for line in lines if line.id not in own_ids}
     if not new:
         return None
 
-    async with aclosing(_batches(client, file)) as batches:
-        async for other_id in batches:
-            if other_id == batch_id:
-                continue
-            with suppress(NoSuchSwarm):
-                placed = _requests_that_may_be_placed(await read_snapshot(client, other_id))
-                if same := tuple(line for line in new if placed.get(line.id) == line.request):
-                    return Duplicates(other_id, same)
-    return None
+    # Batches are read before records, so that a batch which finishes meanwhile is found in either.
+    records = records_of(client)
+    others = await _batches_to_compare(client, tenant, has_records=await records.has_database())
+    for other_id in sorted(others - {batch_id}):
+        with suppress(NoSuchSwarm):
+            placed = _requests_that_may_be_placed(await read_snapshot(client, other_id))
+            if same := tuple(line for request, line in new.items() if request in placed):
+                return DuplicateLines(other_id, same)
+
+    by_batch = defaultdict[str, list[Line]](list)
+    for saga, request in (await records.with_effects_for([*new], tenant)).items():
+        by_batch[saga.partition("/")[0]].append(new[request])
+    by_batch.pop(batch_id, None)
+    if not by_batch:
+        return None
+    other_id, same_lines = by_batch.popitem()
+    return DuplicateLines(other_id, tuple(sorted(same_lines, key=lambda line: line.number)))
 
 
-async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
-    """Yield the ids of up to ``MAX_BATCHES`` batches that were started from a file of this name, newest first."""
+async def _batches_to_compare(client: Client, tenant: str, *, has_records: bool) -> set[str]:
+    """The ids of a tenant's batches, without finished ones if their records have all that they have done."""
     batches: set[str] = set()
-    async for execution in client.list_workflows("WorkflowType = 'Swarm'"):
-        batch = execution.id.removeprefix(SWARM)
-        # Temporal lists each run of a swarm, so one batch can appear many times.
-        if batch not in batches and await execution.memo_value(FILE_MEMO, None) == file:
+    finished: set[str] = set()
+    query = (
+        f"WorkflowType = 'Swarm' AND ExecutionStatus != 'ContinuedAsNew' AND {owner_query(Principal(tenant=tenant))}"
+    )
+    # Temporal lists each run of a swarm, the newest first.
+    async for run in client.list_workflows(query):
+        batch = run.id.removeprefix(SWARM)
+        if batch in batches or batch in finished:
+            continue
+        is_finished = run.status is WorkflowExecutionStatus.COMPLETED and not await run.memo_value(PAUSED_MEMO, "")
+        if is_finished and has_records:
+            finished.add(batch)
+        else:
             batches.add(batch)
-            yield batch
-        if len(batches) == MAX_BATCHES:
-            return
+    return batches
 
 
-def _requests_that_may_be_placed(batch: BatchSnapshot) -> dict[str, object]:
-    """The request of each line that has effects or may yet get them, by the line's id."""
+def _requests_that_may_be_placed(batch: BatchSnapshot) -> set[str]:
+    """The request digests of the lines that have effects, or may yet get them."""
     state = batch.state
     # A batch that is only paused is likely to be resumed.
     queued = set[int]() if state.paused.startswith(CANCELLED) else set(state.queue)
     lines = enumerate(batch.lines)
-    return {line.id: line.request for place, line in lines if place in queued or state.may_have_effect(place)}
+    return {line.request_digest for place, line in lines if place in queued or state.may_have_effect(place)}
 
 
 def _stem(file: str) -> str:

@@ -22,7 +22,7 @@ from temporalio.common import Priority, QueryRejectCondition
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
-from countermand.agents.swarm.amendments import FILE_MEMO, Amendment, amend
+from countermand.agents.swarm.amendments import Amendment, amend
 from countermand.agents.swarm.batch_file import MAX_LINES, BadLine
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
 from countermand.agents.swarm.outcomes import read_result
@@ -270,7 +270,6 @@ async def _replace_swarm(
             id=f"{SWARM}{state.batch.id}",
             task_queue=task_queue,
             search_attributes=owned_by(settings.options, settings.principal),
-            memo={FILE_MEMO: settings.file} if settings.file else None,
             # Batches share busy workers equally, however long they are.
             priority=Priority(fairness_key=state.batch.id),
         )

@@ -1,6 +1,7 @@
 """The lines of a batch, the ids of their sagas, and the pages in which Temporal keeps the lines."""
 
 import hashlib
+import json
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -14,7 +15,6 @@ from temporalio.client import Client
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 
-from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import StoredData, bounded_gather, if_found, read_start_input
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
@@ -61,8 +61,8 @@ class Line(Frozen):
 
     @property
     def request_digest(self) -> str:
-        """The digest of the ``request``, which the record of the line's saga keeps."""
-        return digest(self.model_dump(include={"text", "user", "configurable", "context"}))
+        """The digest of the ``id`` and the ``request``, which the record of the line's saga keeps."""
+        return hashlib.sha256(json.dumps([self.id, self.request]).encode()).hexdigest()
 
     @property
     def content(self) -> tuple[object, ...]:

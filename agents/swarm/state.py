@@ -201,7 +201,6 @@ class SwarmSettings(Frozen):
     """How a batch's lines are run.
 
     Attributes:
-        file: The name of the file that the lines came from, if it has one.
         graph: The graph that answers them.
         graph_option: How a command has named that graph, as in ``--graph app:agent``, for the commands it suggests.
         model: The model of the lines that name none.
@@ -213,7 +212,6 @@ class SwarmSettings(Frozen):
         limit: How many more lines are started before the batch pauses.
     """
 
-    file: str = ""
     graph: ServedGraph
     graph_option: str = ""
     model: str = ""

@@ -108,7 +108,7 @@ class TurnInput(Frozen):
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
     configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
     context_values: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
-    session_state: SessionState = SessionState()
+    session_state: SessionState = Field(default_factory=SessionState)
     thread: InThread = ThreadState()
     said: int = Field(default=0, exclude_if=lambda said: not said)
     options: SagaOptions = SagaOptions()
@@ -142,7 +142,7 @@ class TurnResult(Frozen):
     saga: SagaReport
     verdicts: tuple[Verdict, ...] = ()
     usage: dict[str, Usage] = Field(default={})
-    session_state: SessionState = SessionState()
+    session_state: SessionState = Field(default_factory=SessionState)
     thread: InThread = ThreadState()
     plan: tuple[PlanLine, ...] = ()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)

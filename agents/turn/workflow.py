@@ -160,7 +160,7 @@ class RunOutput(Frozen):
     thread: ThreadState = ThreadState()
     is_complete: bool = False
     waits: Waits | None = None
-    seen: SessionState = SessionState()
+    seen: SessionState = Field(default_factory=SessionState)
 
 
 @dataclass

@@ -387,6 +387,8 @@ def _finish_startup() -> None:
     """Turn on the garbage collector and the handling of signals, which ``__main__`` has set aside for the imports."""
     # What the imports have created is never freed, so the collector need not scan it.
     gc.freeze()
+    # A worker holds many live objects. At the default of 700, it spends a tenth of its time scanning them.
+    gc.set_threshold(20_000)
     gc.enable()
     interruption.install_handlers()
 

@@ -10,6 +10,7 @@ import base64
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import NoReturn, Self
 
@@ -28,7 +29,7 @@ from temporalio.converter import (
 from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.storage.envelope import Cipher, Envelope, NamesKeys
+from countermand.saga.storage.envelope import Cipher, Envelope, key_ids_of
 
 KEY_VARIABLE = "COUNTERMAND_PAYLOAD_KEY"
 KEY_FILE = "payload.key"
@@ -105,9 +106,8 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
     @override
     async def encode(self, payloads: Sequence[Payload]) -> list[Payload]:
         metadata = {"encoding": _ENCODING}
-        # A custom cipher need not have ids for its keys.
-        if isinstance(self._cipher, NamesKeys):
-            metadata[_KEY_ID] = self._cipher.key_ids[0].encode()
+        if key_ids := key_ids_of(self._cipher):
+            metadata[_KEY_ID] = key_ids[0].encode()
         return [
             Payload(metadata=metadata, data=self._cipher.encrypt(payload.SerializeToString())) for payload in payloads
         ]
@@ -147,7 +147,7 @@ def key_id_of(payload: Payload) -> str:
     return payload.metadata.get(_KEY_ID, b"").decode(errors="replace")
 
 
-class UnencryptedPayloadConverter(PydanticPayloadConverter):
+class UnencryptedPayloadConverter(CompositePayloadConverter):
     """Converts pydantic models, and reports payloads that are encrypted or were refused.
 
     A process without a key has no codec, and would report an encrypted payload only as an unknown encoding. A codec
@@ -155,11 +155,13 @@ class UnencryptedPayloadConverter(PydanticPayloadConverter):
     """
 
     def __init__(self) -> None:
-        super().__init__()
-        # The parent's constructor takes no further converters, so the list that it has built is set again.
-        CompositePayloadConverter.__init__(
-            self, *self.converters.values(), _Unreadable(_ENCODING), _Unreadable(_REFUSED)
-        )
+        super().__init__(*_shared_converters())
+
+
+@cache
+def _shared_converters() -> tuple[EncodingPayloadConverter, ...]:
+    """The SDK builds a converter for almost every payload. Shared parts keep pydantic's type adapters cached."""
+    return (*PydanticPayloadConverter().converters.values(), _Unreadable(_ENCODING), _Unreadable(_REFUSED))
 
 
 class _Unreadable(EncodingPayloadConverter):

@@ -151,7 +151,7 @@ class OpenTransaction(Frozen):
     thread: str = Field(default="", exclude_if=not_)
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
-    earlier: SessionState = SessionState()
+    earlier: SessionState = Field(default_factory=SessionState)
     carried: Carried = Field(default=Carried(), exclude_if=lambda carried: not carried.calls)
     options: SagaOptions = SagaOptions()
     rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
@@ -267,7 +267,7 @@ class CallDetails(Frozen):
     queue: str | None = None
     environment: tuple[tuple[str, str], ...] = ()
     traceparent: str = Field(default="", exclude_if=not_)
-    seen: SessionState = SessionState()
+    seen: SessionState = Field(default_factory=SessionState)
     reason: str = ""
     is_edited: bool = Field(default=False, exclude_if=not_)
     unwritten: tuple[str, ...] = Field(default=(), exclude_if=not_)

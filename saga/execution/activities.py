@@ -627,7 +627,7 @@ async def heartbeats() -> AsyncGenerator[None]:
     """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds."""
     # Each heartbeat is a request to Temporal, so an activity that may be silent for longer sends fewer.
     timeout = activity.info().heartbeat_timeout or timedelta()
-    interval = min(max(timeout / 10, HEARTBEAT_INTERVAL), _LONGEST_HEARTBEAT_INTERVAL)
+    interval = min(max(timeout / 6, HEARTBEAT_INTERVAL), _LONGEST_HEARTBEAT_INTERVAL)
 
     async def beat() -> None:
         while True:

@@ -330,7 +330,7 @@ class ClosedSaga(Frozen):
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
     task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
     options: SagaOptions = SagaOptions()
-    request: str = Field(default="", exclude_if=not_, description="With an idempotency key, the digest of its input.")
+    request: str = Field(default="", exclude_if=not_, description="The digest of a keyed request, or of a batch line.")
     answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
     repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_, description="Done before: never undone.")
     thread: str = Field(default="", exclude_if=not_, description="The thread or the conversation in which it ran.")

@@ -128,6 +128,9 @@ def masked(text: str) -> str:
     text = _JWT.sub(lambda token: SECRET if token["claims"] else token[0], text)
     text = _SECRET.sub(SECRET, text)
     text = _BEARER.sub(rf"\1{SECRET}", text)
+    # This pattern is the slowest, and most texts can't match it.
+    if ":" not in text and "=" not in text:
+        return text
     return _NAMED.sub(_WITHOUT_VALUE, text)
 
 

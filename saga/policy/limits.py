@@ -321,7 +321,7 @@ class SessionState(Frozen):
     tainted: bool = False
     owned: tuple[str, ...] = ()
     passages: tuple[Passage, ...] = ()
-    budget_used: Used = Field(default=Used(), exclude_if=lambda used: not used.tokens)
+    budget_used: Used = Field(default_factory=Used, exclude_if=lambda used: not used.tokens)
     budget_extensions: int = Field(default=0, exclude_if=lambda extensions: not extensions)
 
     def merged(self, later: "SessionState") -> "SessionState":

@@ -280,6 +280,16 @@ def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, sinc
     return query.order_by(RecordRow.decided.desc(), RecordRow.saga.desc())
 
 
+def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Select[str, str]:
+    """Build the query for the sagas that have one of these search terms and were not undone, each with its term."""
+    return (
+        select(RecordRow.saga, TermRow.term)
+        .join(TermRow, TermRow.record == RecordRow.id)
+        .where(TermRow.term.in_(terms), TermRow.tenant == tenant)
+        .where(RecordRow.state != SagaState.COMPENSATED, RecordRow.decided >= since)
+    )
+
+
 def _filtered(
     query: Select[*ColumnsT], scope: Principal, filters: Filters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:

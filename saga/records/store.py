@@ -40,7 +40,7 @@ from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, statements
-from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of
+from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of, term
 from countermand.saga.records.sealing import envelope_of, place_of, seal, unseal
 from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
@@ -51,6 +51,7 @@ _BODY = "record of a saga"
 _LINE = "summary of a saga"
 
 _READ_AT_ONCE = 10_000
+_TERMS_PER_QUERY = 2_000
 
 _DELETED_AT_ONCE = 200
 """Records deleted per transaction. It is small because a deletion blocks appends, for which sagas wait."""
@@ -156,6 +157,10 @@ class Records(ClosedSagas):
         expired = select(RecordRow.id).where(RecordRow.decided < self._expiry_cutoff())
         await self._delete(expired.limit(_EXPIRED_PER_SWEEP))
 
+    async def has_database(self) -> bool:
+        """Whether closed sagas are recorded at all."""
+        return await asyncio.to_thread(self._database) is not None
+
     async def check_current(self) -> None:
         """Raise ``LogBehind`` if the database has lost writes, as after a restore from a backup."""
 
@@ -232,6 +237,19 @@ class Records(ClosedSagas):
         await self.check_current()
         rows = await self._rows(query.order_by(RecordRow.started))
         return {saga_id: SagaState(state) for saga_id, state in rows}
+
+    async def with_effects_for(self, requests: Sequence[str], tenant: str) -> dict[str, str]:
+        """Find the sagas that have run with one of these request digests, and may have left effects.
+
+        Returns each saga's request digest, by the saga's id.
+        """
+        await self.check_current()
+        found: dict[str, str] = {}
+        for first in range(0, len(requests), _TERMS_PER_QUERY):
+            by_term = {term("request", request): request for request in requests[first : first + _TERMS_PER_QUERY]}
+            rows = await self._rows(statements.not_compensated(by_term, tenant, since=self._expiry_cutoff()))
+            found |= {saga_id: by_term[matched] for saga_id, matched in rows}
+        return found
 
     async def counts(self, scope: Principal) -> list[Count]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
@@ -365,7 +383,8 @@ def records_of(client: Client) -> Records:
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:
     """Build a closed saga's ``Closing``: its search terms, and its line, body and claims in envelopes."""
     # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
-    labels = {"thread": saga.thread, "build": saga.build, "queue": saga.task_queue.removesuffix(SWARM_QUEUE)}
+    queue = saga.task_queue.removesuffix(SWARM_QUEUE)
+    labels = {"thread": saga.thread, "build": saga.build, "queue": queue, "request": saga.request}
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
     line = SagaLine(
         **contents.model_dump(),

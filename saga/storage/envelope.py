@@ -22,7 +22,7 @@ import json
 import os
 import zlib
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -60,11 +60,9 @@ class Cipher(Protocol):
         ...
 
 
-@runtime_checkable
-class NamesKeys(Protocol):
-    """A cipher that names its keys, in 8 ASCII characters each. The first key encrypts."""
-
-    key_ids: tuple[str, ...]
+def key_ids_of(cipher: Cipher) -> tuple[str, ...]:
+    """The ids of a cipher's keys, of 8 ASCII characters each; the first key encrypts. A custom cipher may have none."""
+    return getattr(cipher, "key_ids", ())
 
 
 class Undecodable(CountermandError, ValueError):
@@ -109,8 +107,8 @@ class Envelope:
         """The first bytes of each value that this envelope seals. They name its key."""
         if self.cipher is None:
             return _header_of(NO_KEY)
-        if isinstance(self.cipher, NamesKeys):
-            return _header_of(self.cipher.key_ids[0])
+        if key_ids := key_ids_of(self.cipher):
+            return _header_of(key_ids[0])
         return _header_of(_UNNAMED_KEY)
 
     @property

@@ -302,7 +302,9 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
         await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=settings.namespace))
         return True
 
-    return Server("temporal", command, healthy, folder / "logs" / "temporal.log")
+    # The server's heap is small, so Go's default of 100 makes it spend a fifth of its time on collecting garbage.
+    environment = {"GOGC": os.environ.get("GOGC", "400")}
+    return Server("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
 
 
 @asynccontextmanager

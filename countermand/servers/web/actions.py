@@ -9,7 +9,7 @@ from typing_extensions import override
 from countermand.agents.conversation.client import Editing, NotEditable
 from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.state import FAILED
+from countermand.agents.swarm.state import endings_to_retry
 from countermand.agents.turn.served import ServedGraph
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.extensions import Simulator
@@ -85,7 +85,7 @@ class Resolution(OfSaga):
 class SwarmControl(OfBatch):
     """An operation on a batch."""
 
-    action: Literal["pause", "resume", "retry", "cancel"]
+    action: Literal["pause", "resume", "retry", "retry_revoked", "cancel"]
 
 
 async def say(call: Call, message: Message) -> JsonValue:
@@ -186,10 +186,11 @@ async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
             await swarms.pause(client, batch)
         case "cancel":
             await swarms.cancel(client, batch, f"cancelled by {call.user.name}")
-        case "resume" | "retry":
+        case "resume" | "retry" | "retry_revoked":
             # A batch keeps the policy that it began with, which may be more lenient than the server's is now.
             await uploads.check_policy(call, batch)
-            await swarms.resume(client, batch, retry=FAILED if control.action == "retry" else ())
+            retry = endings_to_retry(failed=control.action == "retry", revoked=control.action == "retry_revoked")
+            await swarms.resume(client, batch, retry=retry)
     return {}
 
 

@@ -1,8 +1,8 @@
 """Batch files from the page: checked first, then started.
 
 A tenant's batch is identified by its file's name. So a file that is uploaded again, also with corrections or by a
-colleague, runs only the lines that have not had their effects. If the request has an ``Idempotency-Key``, that key
-identifies the batch instead.
+colleague, runs only the lines that have not had their effects. Under another name, it is refused. If the request has
+an ``Idempotency-Key``, that key identifies the batch instead.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from pathlib import PurePath
 from pydantic import Field, JsonValue
 
 from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
 from countermand.agents.swarm.snapshot import read_start_state
 from countermand.agents.swarm.state import SwarmSettings
@@ -62,9 +63,10 @@ async def start(call: Call, upload: Upload) -> JsonValue:
     owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
+    if not key_of(call):
+        await _refuse_duplicates(call, upload, batch_id, batch)
 
     settings = SwarmSettings(
-        file=upload.name,
         model=chat.model,
         graph=chat.graph,
         principal=call.user.principal,
@@ -73,6 +75,14 @@ async def start(call: Call, upload: Upload) -> JsonValue:
     queue = swarms.queue_of_swarms(chat.task_queue)
     started = await swarms.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
     return {"batch": batch_id, "started": started}
+
+
+async def _refuse_duplicates(call: Call, upload: Upload, batch_id: str, batch: Batch) -> None:
+    """Raise ``SwarmConflict`` if a renamed file would place the lines of another batch again."""
+    if duplicates := await find_duplicates(call.site.client, batch_id, batch.lines, tenant=call.user.tenant):
+        raise swarms.SwarmConflict(
+            f"{upload.name}: {duplicates}: remove them, or give them new ids to place them again; nothing was started"
+        )
 
 
 async def check_policy(call: Call, batch_id: str) -> None:

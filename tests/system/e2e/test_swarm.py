@@ -117,9 +117,10 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     placed = nothing.saga.id.partition("/")[0]
 
     file.write_text(order("a") + order("b") + order("c"))
+    file = file.rename(file.with_stem("fixed"))
     refused = await commands.run("swarm", "run", str(file))
     assert refused.code == 2
-    assert f"2 of 3 lines are also in batch {placed} (a, b): use --batch {placed} to run only the others" in refused.err
+    assert f"batch {placed} also has 2 lines of this file (a, b): use --batch {placed} to run only" in refused.err
 
     await embedded_world.fault("cloud.create_cluster", "slow", delay_s=1.0)
     driver = await commands.start("swarm", "run", str(file), "--batch", placed)

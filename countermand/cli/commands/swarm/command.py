@@ -4,9 +4,10 @@ import asyncio
 import re
 import shlex
 import sys
+import threading
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -18,7 +19,7 @@ from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.amendments import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
+from countermand.agents.swarm.amendments import STANDARD_INPUT, DuplicateLines, default_batch_id, find_duplicates
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, LineTemplates, read_batch
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_failures, read_line, read_report
@@ -77,8 +78,11 @@ from countermand.saga.model.wording import counted
 
 swarm = App(name="swarm")
 
-_MAX_IDS = 5
-"""The number of ids in a question or an error."""
+_SAMPLED_LINES = 5
+"""How many running lines are examined to find out whether a batch lacks a worker."""
+
+_SLOW_AFTER = 3.0
+"""Seconds after which work is announced where no spinner can be shown."""
 
 _CHECK_WORKER_EVERY = 2.0
 """Seconds between two checks that a worker takes a batch's tasks."""
@@ -168,9 +172,7 @@ async def run(
     options: RunOptions = RunOptions(),
     each_line: LineOptions = LineOptions(),
     encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
-    again: Annotated[
-        bool, Parameter(help="Run lines again that another batch of the same file name already committed.")
-    ] = False,
+    again: Annotated[bool, Parameter(help="Run lines again that another batch has already placed.")] = False,
     strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
     dry_run: Annotated[
         bool, Parameter(help="Only plan a sample, with the real model and simulated effects, and estimate the cost.")
@@ -190,8 +192,7 @@ async def run(
     responder = choose_responder(graph, team, private=dry_run)
     chosen = responder.choose_model(model)
 
-    # In a pipe, rich prints nothing.
-    with stderr().status(Text(one_line(f"checking {file}"))):
+    with _showing_progress(f"checking {file}"):
         read = _read(file, responder, encoding, each_line.prompt, templates)
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
@@ -204,28 +205,27 @@ async def run(
 
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
-    # Piped input with an explicit batch id has no file name to compare with other batches.
-    file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
+    owner = Principal(user=local_user())
     queue = swarms.queue_of_swarms(responder.task_queue)
 
     async with temporal_client(responder.settings, responder.tools) as client:
-        if file_name and not again:
-            # An edited file gets another batch id by default, so its unchanged lines would take effect again.
-            duplicates = await find_duplicates(client, file_name, name, read.lines)
-            _confirm_duplicates(file, duplicates, len(read.lines), as_json=json_output)
+        if not again:
+            # An edited or renamed file gets another batch id by default, so its other lines would take effect again.
+            with _showing_progress("looking for lines that other batches have placed"):
+                duplicates = await find_duplicates(client, name, read.lines, tenant=owner.tenant)
+            _confirm_duplicates(file, duplicates, as_json=json_output)
 
         settings = SwarmSettings(
-            file=file_name,
             model=chosen,
             graph=responder.graph,
             graph_option=_graph_option(graph, team),
-            principal=Principal(user=local_user()),
+            principal=owner,
             options=options_of(responder.settings),
         ).model_copy(update=given_settings)
         watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
         async with watch.pausing_if_interrupted(settings):
             try:
-                with stderr().status(f"storing {len(read.lines):,} lines"):
+                with _showing_progress(f"storing {len(read.lines):,} lines"):
                     await swarms.start(client, name, read.lines, settings, task_queue=queue, retry=options.retry)
             except swarms.AlreadyPlaced as error:
                 # A corrected file has changed lines that may already have had their effects.
@@ -514,7 +514,7 @@ async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> Swar
 async def _needs_worker(client: Client, batch: BatchSnapshot) -> bool:
     """Whether a batch has work that no worker takes. A few of its workflows are enough to show that."""
     working = [saga for saga in batch.state.running.values() if saga not in batch.state.waits]
-    sample = [*batch.cancelling, *working][:_MAX_IDS]
+    sample = [*batch.cancelling, *working][:_SAMPLED_LINES]
     return await swarms.lacks_worker(client, [batch.run.id, *sample] if batch.is_active else sample)
 
 
@@ -526,26 +526,34 @@ def _rollbacks_in(batch: BatchSnapshot) -> list[str]:
     return [f"{lines} will be undone, after a cancel or a removal from the file."]
 
 
-def _confirm_duplicates(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
+def _confirm_duplicates(file: str, duplicates: DuplicateLines | None, *, as_json: bool) -> None:
     """Ask whether to run lines again that another batch already committed.
 
     Raises:
         CommandError: The answer is no, or there is no terminal.
     """
-    if same is None:
+    if duplicates is None:
         return
-
-    ids = ", ".join(line.id for line in same.lines[:_MAX_IDS])
-    if len(same.lines) > _MAX_IDS:
-        ids += ", …"
-    what = f"{file}: {len(same.lines):,} of {lines:,} lines are also in batch {same.batch} ({ids})"
-
     can_ask = sys.stdin.isatty() and not as_json
-    if can_ask and _yes(f"{what}. Place them again?"):
+    if can_ask and _yes(f"{file}: {duplicates}. Place them again?"):
         return
-    raise CommandError(
-        f"{what}: use --batch {same.batch} to run only the others, or --again to place all; nothing was done", USAGE
-    )
+    advice = f"use --batch {duplicates.batch} to run only the others, or --again to place all"
+    raise CommandError(f"{file}: {duplicates}: {advice}; nothing was done", USAGE)
+
+
+@contextmanager
+def _showing_progress(activity: str) -> Generator[None]:
+    """Show a spinner during some work. In a pipe, print one line if the work takes long."""
+    console = stderr()
+    text = Text(one_line(activity))
+    announcement = threading.Timer(_SLOW_AFTER, console.print, [text])
+    if not console.is_terminal:
+        announcement.start()
+    try:
+        with console.status(text):
+            yield
+    finally:
+        announcement.cancel()
 
 
 def _yes(question: str) -> bool:

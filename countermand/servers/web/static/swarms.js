@@ -192,11 +192,13 @@ function controls(batch, status) {
       text,
     );
   const failed = (status.states.compensated ?? 0) + (status.states.no_effect ?? 0);
+  const revoked = status.states.revoked ?? 0;
   return h(
     "div",
     { class: "controls" },
     status.ended < status.lines && (status.paused ? button("resume", "Resume", "main") : button("pause", "Pause")),
     failed > 0 && !status.running && button("retry", `Try ${count(failed, "failed line")} again`),
+    revoked > 0 && !status.running && button("retry_revoked", `Run ${count(revoked, "revoked line")} again`),
     status.ended < status.lines && button("cancel", "Cancel and undo running lines", "danger"),
     undo,
   );

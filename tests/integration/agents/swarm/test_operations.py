@@ -13,6 +13,7 @@ from langgraph.runtime import Runtime
 
 from countermand import Countermand, CountermandError, Policy
 from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_failures, read_report
 from countermand.agents.swarm.snapshot import read_snapshot
@@ -26,7 +27,7 @@ from countermand.saga.policy.approvals import (
     reviewed_among,
 )
 from countermand.testing.servers import until
-from tests.integration.agents.swarm.shop import Shop, open_shop
+from tests.integration.agents.swarm.shop import Shop, lines_of, open_shop
 from tests.support.own_graphs import simulated_settings
 
 
@@ -176,3 +177,20 @@ def test_unusable_settings_of_lines_are_refused(shop: Shop, options: dict[str, A
 
     with pytest.raises(CountermandError, match=problem):
         shop.sagas.run_batch([{"text": "window", "customer": "ada"}], graph=graph, **templates)
+
+
+async def test_a_renamed_file_is_compared_with_the_lines_that_have_run_or_still_may(shop: Shop) -> None:
+    texts = {"a": "ok a", "b": "fail b", "c": "ok c"}
+
+    async def duplicates() -> list[str]:
+        found = await find_duplicates(await shop.client(), "renamed", lines_of(texts), tenant="default")
+        return [line.id for line in found.lines] if found else []
+
+    await shop.run(texts, limit=2)
+    assert await duplicates() == ["a", "c"]
+
+    await shop.run(texts)
+    assert await duplicates() == ["a", "c"]
+
+    await shop.revoke_all()
+    assert await duplicates() == []

@@ -42,7 +42,6 @@ class NamedBatch:
 
     async def start(self, *lines: Line, stop_after: StopAfter | None = None) -> bool:
         settings = SwarmSettings(
-            file=f"{self.id}.jsonl",
             model="cashier",
             graph=self.env.serve(PARTIAL_ORDERS),
             options=self.env.options,
@@ -231,19 +230,18 @@ async def test_of_several_corrections_at_once_one_is_placed_and_the_others_are_r
     assert await batch.charges() == {"one/2": 1}
 
 
-async def test_lines_that_another_batch_with_the_same_file_name_placed_are_found(batch: NamedBatch) -> None:
-    lines = order("one"), order("two", 2, card="tok_decline"), incomplete("three", 3)
+async def test_lines_that_another_batch_has_placed_are_found(batch: NamedBatch) -> None:
+    # Other tests have placed lines with the usual names.
+    one, two, three = (f"{name}-{batch.id}" for name in ("one", "two", "three"))
+    lines = order(one), order(two, 2, card="tok_decline"), incomplete(three, 3)
     await batch.run(*lines)
-    client = batch.env.client
-    file = f"{batch.id}.jsonl"
 
-    async def seen() -> bool:
-        return await find_duplicates(client, file, "other", lines) is not None
+    async def found(batch_id: str, *file: Line, tenant: str = "default") -> list[str]:
+        duplicates = await find_duplicates(batch.env.client, batch_id, file, tenant=tenant)
+        return [line.id for line in duplicates.lines] if duplicates else []
 
-    await until(seen)
-    found = await find_duplicates(client, file, "other", [order("one"), order("two", 2), order("three", 3)])
-    assert found is not None
-    assert [line.id for line in found.lines] == ["one"]
-    assert await find_duplicates(client, "orders.jsonl", "other", lines) is None
-    assert await find_duplicates(client, file, batch.id, lines) is None
-    assert await find_duplicates(client, file, "other", [order("one", plan="large"), order("four", 2)]) is None
+    await until(lambda: found("other", *lines))
+    assert await found("other", order(one), order(two, 2), order(three, 3)) == [one]
+    assert await found(batch.id, *lines) == []
+    assert await found("other", *lines, tenant="globex") == []
+    assert await found("other", order(one, plan="large"), order(one).model_copy(update={"id": "new"})) == []
