@@ -1,3 +1,5 @@
+from countermand.agents.chat.served_graph import ServedGraph as ServedGraph
+from countermand.agents.chat.turn_messages import TurnResult as TurnResult
 from countermand.agents.graphs.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.graphs.builtin_tools import run_script as run_script
 from countermand.agents.graphs.handoffs import SharedState as SharedState
@@ -9,7 +11,5 @@ from countermand.agents.graphs.turn_context import TurnContext as TurnContext
 from countermand.agents.graphs.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
-from countermand.agents.turn.messages import TurnResult as TurnResult
-from countermand.agents.turn.served import ServedGraph as ServedGraph
 from countermand.saga.model.extensions import BatchRecord as BatchRecord
 from countermand.tools.scripts.tool import plan_script_tool as plan_script_tool

@@ -22,7 +22,7 @@ from cyclopts import App, Parameter
 from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
 
-from countermand.agents.context.store import ConversationStore
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed

@@ -17,8 +17,8 @@ with workflow.unsafe.imports_passed_through():
     from langgraph.graph import START, StateGraph
     from pydantic import BaseModel
 
-    from countermand.agents.context.messages import Message
     from countermand.agents.graphs.turn_middleware import CONFIRMED
+    from countermand.agents.messages import Message
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext

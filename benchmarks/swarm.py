@@ -34,9 +34,9 @@ from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxR
 from typing_extensions import override
 
 from countermand import SagaState
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say
-from countermand.agents.serving.state import describe_graph
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.graph_state import describe_graph
+from countermand.agents.chat.session_state import Say
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.state import SwarmSettings

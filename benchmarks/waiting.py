@@ -34,9 +34,9 @@ from countermand import (
     Toolset,
     compensable,
 )
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say
-from countermand.agents.serving.state import describe_graph
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.graph_state import describe_graph
+from countermand.agents.chat.session_state import Say
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import Ports, Server, run_servers

@@ -13,7 +13,7 @@ from temporalio.exceptions import TemporalError
 
 from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.repeats import rest_of
-from countermand.agents.context.messages import Notice, as_notice
+from countermand.agents.messages import Notice, as_notice
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.keys import parse_key

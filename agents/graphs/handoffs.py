@@ -24,7 +24,7 @@ from langchain_core.tools import BaseTool, tool
 from langgraph.graph import END, add_messages
 
 from countermand.agents.calls.graph_tools import HANDOFF_DESTINATION
-from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.messages import Notice, is_notice
 
 HANDOFF_TOOLS = "countermand_handoff_tools"
 """The entry of a handoff's metadata with the names of the other agent's tools."""

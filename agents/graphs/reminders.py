@@ -28,10 +28,10 @@ from countermand.agents.calls.graph_tools import HANDOFF_DESTINATION
 from countermand.agents.calls.refusals import unresolved_refusals
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Transaction
-from countermand.agents.context.messages import Notice, as_notice, reminders_before, with_reminders
 from countermand.agents.graphs.builtin_tools import abort_transaction
 from countermand.agents.graphs.handoffs import HANDOFF_TOOLS
 from countermand.agents.graphs.turn_context import TurnContext
+from countermand.agents.messages import Notice, as_notice, reminders_before, with_reminders
 from countermand.agents.models.answers import why_incomplete
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.toolset import bound

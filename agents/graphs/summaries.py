@@ -15,9 +15,9 @@ from typing_extensions import override
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Transaction
-from countermand.agents.context.ledger_note import describe_transactions, transactions_of
-from countermand.agents.context.messages import Notice, as_notice, cut_text
+from countermand.agents.graphs.ledger_note import describe_transactions, transactions_of
 from countermand.agents.graphs.threads import STAMP, Stamp
+from countermand.agents.messages import Notice, as_notice, cut_text
 from countermand.agents.models.failures import is_overflow
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.adapters.saga_tool import current_scope

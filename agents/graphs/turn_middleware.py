@@ -19,10 +19,10 @@ from langgraph.errors import GraphBubbleUp
 from typing_extensions import override
 
 from countermand.agents.calls.scope import CallScope
-from countermand.agents.context.messages import Notice, is_notice, provider_messages, reminders_before
 from countermand.agents.graphs.model_calls import MODEL_NAME
 from countermand.agents.graphs.summaries import LedgerSummaryMiddleware
 from countermand.agents.graphs.turn_context import TurnContext
+from countermand.agents.messages import Notice, is_notice, provider_messages, reminders_before
 from countermand.agents.models.answers import Finish, finish_of
 from countermand.agents.models.clients import configured_window
 from countermand.agents.models.failures import is_overflow, is_temporary

@@ -39,7 +39,7 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.context.messages import is_any_notice, reminders_before, split_words
+from countermand.agents.messages import is_any_notice, reminders_before, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.recording import script_of
 from countermand.saga.model.locks import ALREADY_DONE

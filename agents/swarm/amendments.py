@@ -23,12 +23,12 @@ from typing import NamedTuple, Self
 
 from temporalio.client import Client, WorkflowExecutionStatus
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.batch_file import BadLine
 from countermand.agents.swarm.lines import Line, saga_id
 from countermand.agents.swarm.snapshot import AttemptUpdate, BatchSnapshot, NoSuchSwarm, read_snapshot
 from countermand.agents.swarm.state import CANCELLED, EndedAttempt, SwarmState
 from countermand.agents.swarm.workflow import PAUSED_MEMO
-from countermand.agents.turn.ending import Ending
 from countermand.saga.history.requests import owner_query
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.types import Principal

@@ -28,12 +28,12 @@ from typing import Annotated, BinaryIO, NoReturn, cast
 from pydantic import Field, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
 
-from countermand.agents.conversation.state import MAX_TEXT
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
 from countermand.agents.swarm.lines import Line
-from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.extensions import BatchRecord, Models
 from countermand.saga.model.masking import masked

@@ -22,6 +22,7 @@ from temporalio.common import Priority, QueryRejectCondition
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.amendments import Amendment, amend
 from countermand.agents.swarm.batch_file import MAX_LINES, BadLine
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
@@ -45,7 +46,6 @@ from countermand.agents.swarm.state import (
     status_of,
 )
 from countermand.agents.swarm.workflow import ProgressCursor, Swarm
-from countermand.agents.turn.ending import Ending
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import bounded_gather, if_found, owned_by, quoted
 from countermand.saga.history.restored import was_stopped

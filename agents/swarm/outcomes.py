@@ -15,8 +15,8 @@ from langchain_core.messages import ToolMessage
 from pydantic import Field
 from temporalio.client import Client, WorkflowFailureError
 
-from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.messages import TurnResult
+from countermand.agents.chat.ending import Ending, ending_of
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.options import MoneyMove

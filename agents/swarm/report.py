@@ -13,11 +13,11 @@ from typing import NamedTuple
 from pydantic import Field
 from temporalio.client import Client, WorkflowExecution
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.outcomes import Amounts, MoneyMoved, end_of, read_result, reason_of, recorded_money
 from countermand.agents.swarm.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.swarm.state import EndedAttempt
-from countermand.agents.turn.ending import Ending
 from countermand.saga.history.requests import bounded_gather, quoted
 from countermand.saga.history.runs import read_closed
 from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport

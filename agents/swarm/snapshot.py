@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus, WorkflowHandle
 
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn_messages import LINE_WAITS, LineWait
 from countermand.agents.swarm.lines import Line, load_lines, parse_saga_id, saga_id
 from countermand.agents.swarm.outcomes import MoneyMoved, end_of, read_result, recorded_ending, recorded_money
 from countermand.agents.swarm.state import EndedAttempt, SwarmState
 from countermand.agents.swarm.workflow import PAUSED_MEMO, Swarm
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import LINE_WAITS, LineWait
 from countermand.saga.history.requests import bounded_gather, if_found, read_start_input
 from countermand.saga.history.restored import termination_reason
 from countermand.saga.history.runs import describe_workflow, read_closed

@@ -15,11 +15,11 @@ from typing import Annotated, NamedTuple, Self
 from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
 from pydantic_core import from_json, to_json
 
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_messages import LineWait
 from countermand.agents.swarm.lines import BatchRef
 from countermand.agents.swarm.outcomes import Amounts, MoneyMoved
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import LineWait
-from countermand.agents.turn.served import ServedGraph
 from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 LISTED = 1_000

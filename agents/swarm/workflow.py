@@ -19,12 +19,12 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn import LINE_LOST_AFTER, start_saga
+from countermand.agents.chat.turn_messages import LINE_WAITS, LineWait, TurnInput, TurnResult, result_of_turn
 from countermand.agents.swarm.lines import Line, Page, fetch_page, saga_id
 from countermand.agents.swarm.outcomes import end_of
 from countermand.agents.swarm.state import MAX_WAITING, EndedAttempt, SwarmSettings, SwarmState, SwarmStatus, status_of
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import LINE_WAITS, LineWait, TurnInput, TurnResult, result_of_turn
-from countermand.agents.turn.workflow import LINE_LOST_AFTER, start_saga
 from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, Frozen

@@ -12,11 +12,11 @@ from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema, StringConstraints, ValidatorFunctionWrapHandler, WrapValidator
 from typing_extensions import override
 
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, abort_transaction
 from countermand.agents.graphs.turn_middleware import TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.scripted import OfflineModel
-from countermand.agents.serving.state import ChatGraph
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit

@@ -14,10 +14,10 @@ from pydantic import Field, JsonValue, model_validator
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.agents.graphs.handoffs import SharedState, handoff, next_agent
 from countermand.agents.graphs.turn_context import TurnContext
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.agent import Agent, TeamInvalid, create_member
 from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit, Policy

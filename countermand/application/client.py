@@ -35,10 +35,10 @@ from countermand.agents.calls.options import (
 from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.repeats import latest_report, report_of_run
 from countermand.agents.calls.transaction import Transaction
+from countermand.agents.chat.graph_loop import GraphLoop
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.graphs.threads import Thread
 from countermand.agents.graphs.wrap import GraphT, RunResult, Wrapping, wrap, wrapping_of
-from countermand.agents.serving.loop import GraphLoop
-from countermand.agents.turn.served import ServedGraph
 from countermand.application.block import TransactionBlock
 from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, default_name, task_queue_of
@@ -368,8 +368,8 @@ class Countermand:
             turn = sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
             assert turn.ending == "committed"
         """
-        from countermand.agents.serving.host import HostedGraph
-        from countermand.agents.serving.state import servable
+        from countermand.agents.chat.graph_host import HostedGraph
+        from countermand.agents.chat.graph_state import servable
 
         chat_graph = servable(graph, self._begin)
         self.activities.registry.discover(tools_in(graph).values())
@@ -387,7 +387,7 @@ class Countermand:
             name: As in ``serve``.
             policy: As in ``serve``.
         """
-        from countermand.agents.serving.state import describe_graph
+        from countermand.agents.chat.graph_state import describe_graph
         from countermand.tools.builtin.toolset import BUILTIN
 
         served = describe_graph(
@@ -421,7 +421,7 @@ class Countermand:
             turn = await sagas.chat(sagas.serve(agent, name="travel")).asay("A flight to Oslo")
             print(turn.ending, turn.text)
         """
-        from countermand.agents.conversation.client import Chat
+        from countermand.agents.chat.client import Chat
         from countermand.application.conversation import Conversation
         from countermand.runtime.client import options_of
 

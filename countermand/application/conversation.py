@@ -8,9 +8,9 @@ from pathlib import Path
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.step import log_pending
 from countermand.agents.calls.transaction import logger
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.turn.messages import TurnResult
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.session_state import Say, TurnTicket
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.saga.model.reports import SagaReport
 
 _LOOK_EVERY = 2.0

@@ -31,7 +31,7 @@ from typing_extensions import override
 
 from countermand.agents.calls.engine import Engine, EnterApplication, ToolActivities
 from countermand.agents.calls.transaction import logger
-from countermand.agents.turn.served import queue_of_runs
+from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.runtime.deployment import deployment_of, stand_by
 from countermand.saga.execution.evidence import read_environment
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES, quoted
@@ -44,7 +44,7 @@ from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
 
 if TYPE_CHECKING:
-    from countermand.agents.serving.host import HostedGraph
+    from countermand.agents.chat.graph_host import HostedGraph
 
 T = TypeVar("T")
 

@@ -19,9 +19,9 @@ from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
 
 from countermand.agents.calls.graph_tools import tools_in
+from countermand.agents.chat.graph_loop import GraphLoop
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.agents.graphs.wrap import wrapping_of
-from countermand.agents.serving.loop import GraphLoop
-from countermand.agents.serving.state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.names import LONGEST_ID, module_at, name_after, task_queue_of
 from countermand.application.project import look_up_graph, prepare_current_folder

@@ -18,10 +18,10 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.agents.calls.recorder import RECORDING
-from countermand.agents.context.attachments import Attachments
-from countermand.agents.conversation.client import read_session
-from countermand.agents.conversation.state import TurnState
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.attachments import Attachments
+from countermand.agents.chat.client import read_session
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import TurnState
 from countermand.agents.swarm.state import SwarmState
 from countermand.cache.connection import Connection, RedisUnavailable
 from countermand.cache.context import ContextCache

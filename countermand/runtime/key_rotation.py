@@ -24,7 +24,7 @@ from typing import Any
 from sqlalchemy import Engine, delete, insert, select
 from temporalio.client import Client, WorkflowExecution, WorkflowHandle
 
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
 from countermand.cache.checkpoints import CHECKPOINT_SCHEMA, SEALED_CHECKPOINTS
 from countermand.payloads.encryption import KEY_VARIABLE, AesGcm, EncryptionError, key_id_of
 from countermand.runtime.audit_log import checkpoints_location, log_location

@@ -13,16 +13,16 @@ from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunn
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.store import ConversationStore, progress_listener
-from countermand.agents.conversation.turns import ContextActivities, SessionTurn, summary_of_turn
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.graph_host import GraphHost
+from countermand.agents.chat.relay import RelayedTurn
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_turn import ContextActivities, SessionTurn, summary_of_turn
+from countermand.agents.chat.store import ConversationStore, progress_listener
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import result_of_turn
 from countermand.agents.models.prices import Prices
-from countermand.agents.serving.host import GraphHost
 from countermand.agents.swarm.lines import read_page
 from countermand.agents.swarm.workflow import Swarm
-from countermand.agents.turn.messages import result_of_turn
-from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.payloads.converter import data_converter

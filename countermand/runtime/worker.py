@@ -20,8 +20,8 @@ from temporalio.worker import (
     WorkerDeploymentConfig,
 )
 
+from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.turn.served import queue_of_runs
 from countermand.runtime.deployment import deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL

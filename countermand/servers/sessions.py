@@ -6,9 +6,9 @@ from typing import TypeVar
 from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.store import ConversationStore
-from countermand.agents.conversation.state import SessionStatus
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import SessionStatus
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact
 from countermand.saga.history.requests import if_found, owner_query
 from countermand.saga.model.masking import masked

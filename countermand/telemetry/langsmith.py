@@ -28,7 +28,7 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.agents.turn.messages import TurnInput
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 
 _PARENT = "langsmith-parent"

@@ -30,13 +30,13 @@ from temporalio.worker import (
 from typing_extensions import override
 
 from countermand.agents.calls.task import agent_in
-from countermand.agents.conversation.state import TurnTicket
-from countermand.agents.conversation.turns import message_id_of
+from countermand.agents.chat.session_state import TurnTicket
+from countermand.agents.chat.session_turn import message_id_of
+from countermand.agents.chat.turn import RunInput
+from countermand.agents.chat.turn_messages import TurnInput, TurnResult
 from countermand.agents.graphs.model_calls import answer_in, model_in
 from countermand.agents.models.answers import finish_of
 from countermand.agents.models.names import reports_finish_reason
-from countermand.agents.turn.messages import TurnInput, TurnResult
-from countermand.agents.turn.workflow import RunInput
 from countermand.saga.driven.messages import Ended, OpenTransaction
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaReport

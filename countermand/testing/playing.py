@@ -30,8 +30,8 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.recorder import Recorder, RunInput
 from countermand.agents.calls.transaction import Transaction
+from countermand.agents.chat.graph_state import as_chat_graph
 from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
-from countermand.agents.serving.state import as_chat_graph
 from countermand.application.client import Countermand
 from countermand.application.loading import load_application
 from countermand.saga.model.activity_inputs import UNAVAILABLE

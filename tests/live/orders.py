@@ -10,8 +10,8 @@ import os
 
 import pytest
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.agents.turn.ending import Ending
 from order_desk.agents import desk
 from tests.support.models.desks import WHOLE_ORDERS
 from tests.support.sagas.env import DemoEnv

@@ -8,7 +8,7 @@ from typing import Any
 from langgraph.types import Command
 
 from countermand import CountermandError
-from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.messages import Notice, is_notice
 
 
 class Chat:

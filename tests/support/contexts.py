@@ -2,8 +2,8 @@
 
 from temporalio.client import Client
 
-from countermand.agents.conversation.state import TurnState
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import TurnState
 from countermand.cache.values import Context
 from countermand.runtime.worker import plugin_of
 from countermand.testing import until

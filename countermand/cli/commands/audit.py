@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 from pydantic import JsonValue
 
-from countermand.agents.turn.ending import Ending, ending_of
+from countermand.agents.chat.ending import Ending, ending_of
 from countermand.cli.options.sagas import SagaId, temporal_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, stdout

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
-from countermand.agents.context.store import ConversationStore
+from countermand.agents.chat.store import ConversationStore
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.serving.state import context_for
+from countermand.agents.chat.graph_state import context_for
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application, default_graph
 from countermand.cli.options.sagas import checked_id, configured_tools, imported_function, local_user

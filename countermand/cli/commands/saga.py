@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from rich.table import Table
 from temporalio.client import Client
 
-from countermand.agents.turn.workflow import usage_in
+from countermand.agents.chat.turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, temporal_client

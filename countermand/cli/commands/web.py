@@ -12,7 +12,7 @@ import uvicorn
 from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
-from countermand.agents.conversation.client import Chat
+from countermand.agents.chat.client import Chat
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_responder

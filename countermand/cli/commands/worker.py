@@ -8,7 +8,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.serving.state import ChatGraph
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.engine import Role
 from countermand.cli.options.graphs import (

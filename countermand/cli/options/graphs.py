@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from cyclopts import Parameter
 
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
 from countermand.agents.swarm.lines import Line
-from countermand.agents.turn.served import ServedGraph
 from countermand.application.project import prepare_current_folder
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
@@ -38,7 +38,7 @@ from countermand.settings import Settings
 from countermand.tools.loading import APP_VARIABLE, import_named, is_import_name, load_graph, load_tools
 
 if TYPE_CHECKING:
-    from countermand.agents.serving.state import ChatGraph
+    from countermand.agents.chat.graph_state import ChatGraph
     from countermand.agents.team.team import Team
     from countermand.application.client import Countermand
 
@@ -247,7 +247,7 @@ def application_of_settings() -> "Countermand":
 
 
 def _load_graph_of_toolset() -> Loaded:
-    from countermand.agents.serving.state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
+    from countermand.agents.chat.graph_state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
 
     sagas = application_of_settings()
     if sagas.tools.graph_name is None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from rich.table import Column, Table
     from rich.text import Text
 
-    from countermand.agents.turn.ending import Ending
+    from countermand.agents.chat.ending import Ending
     from countermand.saga.model.reports import SagaState
 
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]

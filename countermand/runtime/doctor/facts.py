@@ -23,8 +23,8 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
+from countermand.agents.chat.served_graph import ServedGraph, queue_of_runs
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.turn.served import ServedGraph, queue_of_runs
 from countermand.cache.connection import make_client
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location

@@ -6,11 +6,11 @@ from typing import Annotated, Literal
 from pydantic import Field, JsonValue, StrictBool, StringConstraints
 from typing_extensions import override
 
-from countermand.agents.conversation.client import Editing, NotEditable
-from countermand.agents.conversation.state import MAX_TEXT, Say
+from countermand.agents.chat.client import Editing, NotEditable
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.state import endings_to_retry
-from countermand.agents.turn.served import ServedGraph
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.extensions import Simulator
 from countermand.saga.model.types import ANONYMOUS, Frozen

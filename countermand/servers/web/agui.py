@@ -42,8 +42,8 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.conversation.state import Say, TurnState, TurnTicket
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import Say, TurnState, TurnTicket
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe

@@ -17,10 +17,10 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.messages import Withdrawn
-from countermand.agents.turn.messages import Relay, TurnResult
-from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.relay import RelayedTurn
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import Relay, TurnResult
+from countermand.agents.messages import Withdrawn
 from countermand.saga.history.requests import if_found, read_start_input
 from countermand.saga.history.runs import read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep, decode, recorded_steps

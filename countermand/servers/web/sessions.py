@@ -16,9 +16,9 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.store import TEXT
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.workflow import SHOWN_TURNS
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.session import SHOWN_TURNS
+from countermand.agents.chat.store import TEXT
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import NAME, FeedEvent
 from countermand.saga.history.runs import describe_workflow, read_closed

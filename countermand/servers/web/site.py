@@ -6,7 +6,7 @@ from pathlib import Path
 from starlette.requests import Request
 from temporalio.client import Client
 
-from countermand.agents.conversation.client import Chat
+from countermand.agents.chat.client import Chat
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
 from countermand.saga.model.extensions import Simulator

@@ -11,7 +11,7 @@ from markdown_it.tree import SyntaxTreeNode
 from pydantic import BaseModel, Field, JsonValue
 from temporalio.client import Client
 
-from countermand.agents.context.messages import Withdrawn
+from countermand.agents.messages import Withdrawn
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.masking import masked_json

@@ -11,7 +11,7 @@ from temporalio.client import Client
 
 from countermand._files import reading_file
 from countermand.agents.calls.recorder import ModelCall, RecordedRuns, ToolCall, for_recording
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
 from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
 from countermand.saga.model.activity_inputs import PriceInput
 from countermand.saga.model.errors import CountermandError

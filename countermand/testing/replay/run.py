@@ -13,8 +13,8 @@ from langgraph.store.memory import InMemoryStore
 from countermand.agents.calls.caller import blocking
 from countermand.agents.calls.graph_tools import handoffs_in
 from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.chat.graph_state import takes_turn_context
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
-from countermand.agents.serving.state import takes_turn_context
 from countermand.application.client import Countermand
 from countermand.saga.model.key_formats import require_detector
 from countermand.saga.model.masking import masked

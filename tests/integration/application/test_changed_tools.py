@@ -31,8 +31,8 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.session_state import Say
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until

@@ -11,7 +11,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
 
 from countermand import Countermand, CountermandError, Policy, compensable, irreversible, read_only
-from countermand.agents.conversation.client import Chat
+from countermand.agents.chat.client import Chat
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, chain
 

@@ -22,8 +22,8 @@ from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, SagaState
-from countermand.agents.context.messages import Messages
 from countermand.agents.graphs.threads import STAMP
+from countermand.agents.messages import Messages
 from countermand.agents.models.scripted import load_script
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache

@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from countermand import Budget, Countermand, ModelBudgets, Money, Principal, SagaReport, SagaRolledBack
 from countermand.agents import LedgerSummaryMiddleware
-from countermand.agents.turn.workflow import usage_in
+from countermand.agents.chat.turn import usage_in
 from countermand.saga import CauseKind
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import Entry

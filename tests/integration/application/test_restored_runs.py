@@ -13,7 +13,7 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client, WorkflowFailureError
 
 from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, SagaState
-from countermand.agents.conversation.client import SessionClosed
+from countermand.agents.chat.client import SessionClosed
 from countermand.saga.audit.entries import CloseEntry, SagaEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.residuals import Choice, Decision

@@ -12,8 +12,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 
 from countermand import Agent, Countermand, IdempotencyError, Team, irreversible
 from countermand.agents import ServedGraph, TurnResult
-from countermand.agents.conversation.client import Chat, Editing, NotEditable
-from countermand.agents.conversation.state import Say
+from countermand.agents.chat.client import Chat, Editing, NotEditable
+from countermand.agents.chat.session_state import Say
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
 from tests.support.contexts import settled_context

@@ -30,7 +30,7 @@ from typing_extensions import override
 from countermand import Countermand, Policy, Principal, Trust, compensable, read_only
 from countermand.agents import ServedGraph
 from countermand.agents.calls.recorder import read_runs
-from countermand.agents.turn.workflow import RUN_GRAPH
+from countermand.agents.chat.turn import RUN_GRAPH
 from countermand.cache.connection import Connection
 from countermand.runtime.audit_log import open_checkpoints, salts_location
 from countermand.runtime.erasure import forget

@@ -11,7 +11,7 @@ from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, CountermandError, Limit, Limits, Policy, SagaRolledBack, Team
-from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.messages import Notice, is_notice
 from countermand.saga import CauseKind
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Scripted
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from temporalio.client import Client
 
 from countermand import Plan, PlannedStep
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep

@@ -11,7 +11,7 @@ from importlib import import_module
 from cyclopts import App
 
 from countermand import SagaState, Settings
-from countermand.agents.turn.ending import Ending
+from countermand.agents.chat.ending import Ending
 from countermand.cli.main import app
 from countermand.cli.terminal.console import ERROR, OPEN, USAGE, exit_code_of
 from countermand.settings import PREFIX

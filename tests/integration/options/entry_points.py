@@ -34,7 +34,7 @@ from countermand import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.agents.turn.served import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
 from tests.integration.options.provider import Account, accounts

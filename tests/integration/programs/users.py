@@ -30,9 +30,9 @@ from typing_extensions import override
 
 from countermand import AnswerConflict, Countermand, IncompatibleRelease, SagaReport
 from countermand.agents.calls.approvals import is_approval, is_in_words
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.turn.workflow import RUN_GRAPH
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.session_state import Say, TurnTicket
+from countermand.agents.chat.turn import RUN_GRAPH
 from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import BaseModel, JsonValue
 
-from countermand.agents.context.messages import split_words
+from countermand.agents.messages import split_words
 from countermand.saga.model.types import JsonObject
 from tests.support.model_server.protocol import (
     INPUT_TOKENS,

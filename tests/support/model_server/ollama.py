@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
 from pydantic import BaseModel
 
-from countermand.agents.context.messages import split_words
+from countermand.agents.messages import split_words
 from countermand.saga.model.types import JsonObject
 from tests.support.model_server.protocol import (
     INPUT_TOKENS,

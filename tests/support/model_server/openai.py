@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
 
-from countermand.agents.context.messages import split_words
+from countermand.agents.messages import split_words
 from tests.support.model_server.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,

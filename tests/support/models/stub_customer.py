@@ -8,8 +8,8 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
-from countermand.agents.context.messages import Notice, as_notice, refusal_message
 from countermand.agents.graphs.turn_middleware import CONFIRMED
+from countermand.agents.messages import Notice, as_notice, refusal_message
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject

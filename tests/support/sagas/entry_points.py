@@ -16,13 +16,13 @@ from temporalio.client import Client
 
 from countermand import Countermand, Frozen, Plan, PlannedStep, Policy, Principal, SagaReport, Settings, ToolRefused
 from countermand.agents import TurnContext, TurnMiddleware, plan_script_tool
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import Say
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.state import SwarmSettings
-from countermand.agents.turn.served import ServedGraph
 from countermand.runtime.client import load_approver
 from countermand.saga import PlannedSaga, workflow_saga
 from countermand.saga.driven.client import DrivenTransaction

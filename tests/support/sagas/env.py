@@ -13,13 +13,13 @@ from temporalio.client import Client, WorkflowHandle, WorkflowHistory
 from temporalio.worker import Replayer
 
 from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.serving.host import HostedGraph
-from countermand.agents.serving.state import describe_graph
-from countermand.agents.turn.messages import TurnInput, TurnResult
-from countermand.agents.turn.served import ServedGraph
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.graph_host import HostedGraph
+from countermand.agents.chat.graph_state import describe_graph
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import Say, TurnTicket
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput, TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import plugin_of
 from countermand.saga.model.plan import Plan, PlannedStep

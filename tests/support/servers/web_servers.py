@@ -11,9 +11,9 @@ import uvicorn
 from temporalio.client import Client
 
 from countermand import Policy
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.serving.state import ChatGraph
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.session_state import Say, TurnTicket
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed

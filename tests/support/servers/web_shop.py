@@ -10,7 +10,7 @@ import pytest
 from pydantic import JsonValue
 
 from countermand import Policy
-from countermand.agents.conversation.state import TurnTicket
+from countermand.agents.chat.session_state import TurnTicket
 from tests.support.servers.callers import EVERYONE, access_for, bearer
 from tests.support.servers.web_servers import Served, with_policy
 

@@ -12,7 +12,7 @@ from langchain_core.callbacks import UsageMetadataCallbackHandler
 from langchain_core.language_models import BaseChatModel
 from temporalio.client import Client
 
-from countermand.agents.conversation.state import Say
+from countermand.agents.chat.session_state import Say
 from countermand.saga.model.usage import ModelCost
 from tests.support.models.own_team import chat_with
 from tests.support.models.signing_providers import SigningProviders, serve_signing_providers, signature_of

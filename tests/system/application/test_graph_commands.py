@@ -14,9 +14,9 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say
-from countermand.agents.turn.served import ServedGraph
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import Say
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.saga.recovery.janitor import Janitor

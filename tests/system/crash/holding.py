@@ -11,9 +11,9 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand import Plan, SagaReport
 from countermand.agents import ServedGraph
-from countermand.agents.serving.state import describe_graph
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.graph_state import describe_graph
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.transaction import STATUS

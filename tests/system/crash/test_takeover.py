@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from countermand.agents.turn.messages import TurnResult
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.retries import SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.policy.approvals import decide_approval

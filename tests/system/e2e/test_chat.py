@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from countermand import SagaState
-from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import MAX_TEXT
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TurnResult
 from countermand.cli import main
 from countermand.runtime.client import connect
 from countermand.settings import Settings

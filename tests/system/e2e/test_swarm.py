@@ -6,8 +6,8 @@ import uuid
 import pytest
 
 from countermand import SagaState
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.report import LineReport, SwarmReport
-from countermand.agents.turn.ending import Ending
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands

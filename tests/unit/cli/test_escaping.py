@@ -15,8 +15,8 @@ from rich.console import ConsoleDimensions
 from rich.table import Table
 from rich.text import Text
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
-from countermand.agents.turn.ending import Ending
 from countermand.cli.commands.chat.display import show_answer
 from countermand.cli.commands.swarm.report import as_csv, as_html
 from countermand.cli.terminal.console import MAX_LINE, csv_cell, in_json, one_line, print_json, stderr, stdout, visible

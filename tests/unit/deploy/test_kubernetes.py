@@ -8,8 +8,8 @@ import yaml
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand import Countermand
+from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.turn.served import queue_of_runs
 from countermand.cli.main import app
 from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 

@@ -10,12 +10,12 @@ from typing import Annotated
 from cyclopts import Parameter
 from cyclopts.types import ExistingFile
 
-from countermand.agents.context.attachments import MAX_ATTACHMENTS
-from countermand.agents.conversation.client import (
+from countermand.agents.chat.attachments import MAX_ATTACHMENTS
+from countermand.agents.chat.client import (
     Chat,
     read_session,
 )
-from countermand.agents.conversation.state import MAX_TEXT
+from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal

@@ -12,8 +12,8 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.turn.messages import TurnResult
-from countermand.agents.turn.workflow import INTERRUPT
+from countermand.agents.chat.turn import INTERRUPT
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.conflicts import in_words

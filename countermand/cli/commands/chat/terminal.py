@@ -20,16 +20,16 @@ from pydantic import ValidationError
 from rich.console import Console
 from temporalio.service import RPCError
 
-from countermand.agents.context.attachments import Attachment
-from countermand.agents.conversation.client import (
+from countermand.agents.chat.attachments import Attachment
+from countermand.agents.chat.client import (
     Chat,
     SessionBusy,
     SessionClosed,
     ToolNotServed,
     TurnLost,
 )
-from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
-from countermand.agents.turn.messages import TurnResult, describe_later_outcome
+from countermand.agents.chat.session_state import MAX_TEXT, Say, TurnTicket
+from countermand.agents.chat.turn_messages import TurnResult, describe_later_outcome
 from countermand.cli.commands.chat.display import (
     NOTHING_DONE,
     LiveSteps,

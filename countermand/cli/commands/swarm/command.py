@@ -17,7 +17,10 @@ from cyclopts import App, Parameter
 from rich.text import Text
 from temporalio.client import Client
 
-from countermand.agents.conversation.client import Chat
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import STANDARD_INPUT, DuplicateLines, default_batch_id, find_duplicates
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, LineTemplates, read_batch
@@ -33,9 +36,6 @@ from countermand.agents.swarm.state import (
     endings_to_retry,
     status_of,
 )
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TurnResult
-from countermand.agents.turn.served import ServedGraph
 from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
 from countermand.cli.commands.swarm.report import (
     MAX_REASONS,

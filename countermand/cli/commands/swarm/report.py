@@ -14,10 +14,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.outcomes import Amounts
 from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
 from countermand.agents.swarm.state import FAILED, SwarmSettings, SwarmStatus
-from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.console import csv_cell, one_line, visible
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import ResidualStatus

@@ -8,7 +8,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from pydantic import BaseModel
 
 from countermand import SagaState
-from countermand.agents.context.messages import Notice, as_notice
+from countermand.agents.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep

@@ -12,10 +12,10 @@ from langgraph.graph import START, MessagesState, StateGraph
 from temporalio.client import Client
 
 from countermand import Countermand, Guarantees, Selection, ToolRefused, compensable
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.state import StopAfter, SwarmSettings, SwarmStatus
-from countermand.agents.turn.ending import Ending
 from countermand.application.engine import Role
 from countermand.operations import NotRevocable
 from countermand.runtime.worker import build_worker

@@ -12,13 +12,13 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import Runtime
 
 from countermand import Countermand, CountermandError, Policy
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_failures, read_report
 from countermand.agents.swarm.snapshot import read_snapshot
 from countermand.agents.swarm.state import SwarmSettings
-from countermand.agents.turn.ending import Ending
 from countermand.saga.policy.approvals import (
     NotApprovable,
     decide_approval,

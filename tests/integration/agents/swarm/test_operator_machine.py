@@ -18,9 +18,9 @@ from hypothesis import HealthCheck, Phase, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.state import endings_to_retry
-from countermand.agents.turn.ending import Ending
 from countermand.testing.servers import until
 from tests.integration.agents.swarm.shop import Shop, open_shop
 from tests.support.own_graphs import simulated_settings

@@ -10,13 +10,13 @@ from langchain_core.messages import ToolMessage
 from typing_extensions import override
 
 from countermand import SagaReport, SagaState
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.outcomes import money_moved
 from countermand.agents.swarm.report import ReportLine, SwarmReport, read_report, summarize
 from countermand.agents.swarm.state import FAILED, SwarmSettings
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TurnResult
 from countermand.cli.commands.swarm.report import as_csv, as_html
 from countermand.saga import CauseKind
 from countermand.saga.model.reports import Cause, Compensation, Residual, ResidualStatus, StepReport

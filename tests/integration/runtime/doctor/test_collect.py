@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.turn.served import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Release, collect
 from countermand.runtime.embedded import use_servers

@@ -12,7 +12,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand import Policy, SagaState
-from countermand.agents.conversation.client import Chat
+from countermand.agents.chat.client import Chat
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring

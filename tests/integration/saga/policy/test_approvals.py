@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.serving.state import ChatGraph
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject

@@ -1,8 +1,8 @@
 """A dry run returns the complete plan, and has no effect."""
 
 from countermand import Policy
-from countermand.agents.turn.messages import TurnInput, TurnResult
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput, TurnResult
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.calls import simulated_result
 from order_desk.agents import POLICY, desk

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from countermand import Limits, Policy, SagaState
-from countermand.agents.serving.state import ChatGraph
-from countermand.agents.turn.ending import Ending
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.saga.model.ids import LIMITS, RECOVER
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.types import JsonObject, Outcome

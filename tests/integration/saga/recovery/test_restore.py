@@ -8,7 +8,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
-from countermand.agents.conversation.client import SessionClosed
+from countermand.agents.chat.client import SessionClosed
 from countermand.agents.swarm.client import SwarmConflict, start
 from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
 from countermand.agents.swarm.state import SwarmSettings

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from countermand import Principal, SagaState
-from countermand.agents.conversation.state import Say, TurnState
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import Say, TurnState
 from countermand.agents.swarm.lines import load_lines
 from countermand.agents.swarm.snapshot import handle_of
 from countermand.cache.checkpoints import SqlSaver

@@ -7,7 +7,7 @@ from urllib.parse import quote
 import pytest
 from pydantic import JsonValue
 
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
 from countermand.saga.records.lines import Search
 from countermand.servers.web.app import ENDPOINTS
 from countermand.servers.web.events import TOPICS

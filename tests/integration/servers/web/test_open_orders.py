@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget

@@ -13,8 +13,8 @@ from temporalio.client import Client
 
 from countermand import SagaState, compensable
 from countermand.agents import ServedGraph
-from countermand.agents.conversation.client import ToolNotServed
-from countermand.agents.turn.messages import TurnResult
+from countermand.agents.chat.client import ToolNotServed
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.saga.model.keys import undo_key_of
 from countermand.saga.model.options import Execution
 from countermand.saga.model.toolset import Toolset, tools_of

@@ -7,9 +7,9 @@ import pytest
 from langchain_core.messages import ToolMessage
 from temporalio.client import Client
 
-from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
-from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from countermand import ToolRefused
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
 from tests.support.models.chat_orders import BYE, TEXT, calls

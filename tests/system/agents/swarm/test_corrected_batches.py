@@ -8,13 +8,13 @@ from dataclasses import dataclass
 
 import pytest
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.amendments import find_duplicates
 from countermand.agents.swarm.client import AlreadyPlaced, SwarmConflict
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import FAILED, StopAfter, SwarmSettings, SwarmStatus
-from countermand.agents.turn.ending import Ending
 from countermand.testing.servers import until
 from tests.support.keys import saga_among
 from tests.support.models.desks import PARTIAL_ORDERS

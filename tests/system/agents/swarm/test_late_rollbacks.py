@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter
-from countermand.agents.turn.ending import Ending
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.ids import RESIDUALS

@@ -1,9 +1,9 @@
 """A line that waits for its provider does not block its batch, also after the swarm has continued as new."""
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.lines import Line
 from countermand.agents.swarm.state import SwarmSettings, status_of
-from countermand.agents.turn.ending import Ending
 from countermand.operations import Completion, complete
 from countermand.testing.servers import until
 from tests.support.models.travel import GRAPH, TOOLSET

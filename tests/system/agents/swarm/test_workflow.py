@@ -13,6 +13,9 @@ from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
 from countermand import SagaState
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import MAX_LINES
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict
@@ -29,9 +32,6 @@ from countermand.agents.swarm.state import (
     status_of,
 )
 from countermand.agents.swarm.workflow import Swarm
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TurnResult
-from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.ids import SWARM
 from countermand.saga.model.keys import saga_digest

@@ -7,9 +7,9 @@ import pytest
 from langchain_core.messages import ToolMessage
 
 from countermand import SagaState
-from countermand.agents.context.messages import open_calls
+from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
 from tests.support.models.desks import PARTIAL_ORDERS

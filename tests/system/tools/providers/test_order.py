@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.saga.model.policy import Limit, Money
 from countermand.testing import Fault, until

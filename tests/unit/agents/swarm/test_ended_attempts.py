@@ -4,6 +4,7 @@ import random
 
 from pydantic import BaseModel
 
+from countermand.agents.chat.ending import Ending
 from countermand.agents.swarm.state import (
     LISTED,
     MAX_ATTEMPTS,
@@ -12,7 +13,6 @@ from countermand.agents.swarm.state import (
     EndedAttempts,
     EndedField,
 )
-from countermand.agents.turn.ending import Ending
 
 MAX_PAYLOAD = 2_000_000
 

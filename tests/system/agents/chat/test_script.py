@@ -7,11 +7,11 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Policy, SagaState
+from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnInput
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.team import Team
-from countermand.agents.turn.messages import TurnInput
-from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import decide_approval
 from order_desk.client import providers_at

@@ -10,9 +10,9 @@ from langchain_core.messages import HumanMessage, ToolMessage
 from pydantic import JsonValue
 
 from countermand import SagaState
-from countermand.agents.context.messages import open_calls, provider_messages
+from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
 from tests.support.models.chat_orders import BYE, ORDER, QUOTE, RESERVE, calls
 from tests.support.models.desks import PARTIAL_ORDERS, one_agent

@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from countermand.agents.conversation.client import TurnLost
-from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.ending import Ending
+from countermand.agents.chat.client import TurnLost
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.session import ChatSession
 from tests.support.contexts import settled_context
 from tests.support.models.desks import built
 from tests.support.models.travel import GRAPH, TOOLSET, TRAVEL

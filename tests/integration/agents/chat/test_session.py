@@ -9,12 +9,12 @@ from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 from countermand import SagaState
-from countermand.agents.context.messages import open_calls
-from countermand.agents.conversation.client import Chat, SessionClosed
-from countermand.agents.conversation.state import Say, TurnState
-from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.messages import TurnResult
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.client import Chat, SessionClosed
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.session_state import Say, TurnState
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.messages import open_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.servers import until
 from tests.support.sagas.env import DemoEnv, SagaEnv, Talk

@@ -9,10 +9,10 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
-from countermand.agents.context.store import STEP, TEXT
-from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.turn.messages import TurnResult
+from countermand.agents.chat.session_state import MAX_TEXT
+from countermand.agents.chat.store import STEP, TEXT
+from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.messages import MAX_CONVERSATION_BYTES
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent

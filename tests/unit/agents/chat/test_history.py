@@ -1,6 +1,6 @@
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall
 
-from countermand.agents.context.messages import (
+from countermand.agents.messages import (
     MAX_CONVERSATION_BYTES,
     Messages,
     as_json,

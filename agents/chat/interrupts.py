@@ -8,7 +8,7 @@ from langgraph.types import Command, Interrupt
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.turn.workflow import INTERRUPT, Question, Waits
+from countermand.agents.chat.turn import INTERRUPT, Question, Waits
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep

@@ -11,7 +11,7 @@ from decimal import Decimal
 import pytest
 
 from countermand import Policy, SagaState
-from countermand.agents.serving.state import ChatGraph
+from countermand.agents.chat.graph_state import ChatGraph
 from countermand.agents.team.team import Team
 from countermand.saga import CauseKind
 from countermand.saga.model.policy import Money

@@ -17,10 +17,10 @@ from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.options import NESTING, Nesting, TransactionOptions
 from countermand.agents.calls.transaction import Begin
-from countermand.agents.context.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.graphs.turn_context import TurnContext
 from countermand.agents.graphs.wrap import Wrapping, nested_options, wrap, wrapping_of
-from countermand.agents.turn.served import ServedGraph
+from countermand.agents.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.policy import Policy

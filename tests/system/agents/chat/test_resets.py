@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 
 from countermand import SagaState
-from countermand.agents.context.messages import as_json
-from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.messages import as_json
 from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport
 from countermand.testing.servers import until

@@ -23,8 +23,21 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.context.attachments import user_message
-from countermand.agents.context.messages import (
+from countermand.agents.chat.attachments import user_message
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.relay import start_turn
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session_state import Edit, Say
+from countermand.agents.chat.store import EXPIRED, ConversationStore
+from countermand.agents.chat.turn_messages import (
+    Relay,
+    ThreadState,
+    TurnInput,
+    TurnResult,
+    describe_later_outcome,
+    result_of_turn,
+)
+from countermand.agents.messages import (
     Notice,
     as_json,
     as_notice,
@@ -33,19 +46,6 @@ from countermand.agents.context.messages import (
     from_json,
     is_notice,
 )
-from countermand.agents.context.store import EXPIRED, ConversationStore
-from countermand.agents.conversation.state import Edit, Say
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import (
-    Relay,
-    ThreadState,
-    TurnInput,
-    TurnResult,
-    describe_later_outcome,
-    result_of_turn,
-)
-from countermand.agents.turn.relay import start_turn
-from countermand.agents.turn.served import ServedGraph
 from countermand.cache.values import Context, ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import if_found, read_start_input

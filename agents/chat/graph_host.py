@@ -19,10 +19,10 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.calls.engine import Engine, ToolActivities
-from countermand.agents.context.store import ConversationStore
+from countermand.agents.chat.graph_loop import GraphLoop
+from countermand.agents.chat.store import ConversationStore
+from countermand.agents.chat.turn import RUN_GRAPH, RunInput, RunOutput
 from countermand.agents.models.prices import Prices
-from countermand.agents.serving.loop import GraphLoop
-from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
 from countermand.cache.connection import SharedRate
 from countermand.cache.feed import Feed
 from countermand.saga.execution.activities import heartbeats
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from countermand.agents.calls.langgraph_internals import Graph
     from countermand.agents.calls.options import TransactionOptions
     from countermand.agents.calls.transaction import Begin
-    from countermand.agents.serving.runner import GraphRunner
+    from countermand.agents.chat.graph_runner import GraphRunner
 
 T = TypeVar("T")
 
@@ -133,7 +133,7 @@ class GraphHost:
         self.add(name, HostedGraph(graph))
 
     def _start_runner(self, workers: "_Workers", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
-        from countermand.agents.serving.runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
+        from countermand.agents.chat.graph_runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
 
         begin = hosted.begin or self._default_begin(workers, lease)
         return GraphRunner(hosted.graph, begin, self._conversations, self._feed, workers.context, loop=hosted.loop)

@@ -1,7 +1,7 @@
 """``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line.
 
 An ``ApplicationSaga`` waits for a client to send it calls. A served graph has no such client, so this saga starts its
-own: a *run* of the graph, as an activity (``agents/serving/runner.py``). A run ends in one of four ways:
+own: a *run* of the graph, as an activity (``agents/chat/graph_runner.py``). A run ends in one of four ways:
 
 - The graph has finished. The run has then asked for the commit or the rollback, or left the saga open.
 - The graph has to wait, say for an approval. This workflow waits in its place, and then starts the next run.
@@ -33,9 +33,9 @@ from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
 from typing_extensions import override
 
-from countermand.agents.context.messages import Message
-from countermand.agents.context.store import EXPIRED
-from countermand.agents.turn.messages import (
+from countermand.agents.chat.served_graph import queue_of_runs
+from countermand.agents.chat.store import EXPIRED
+from countermand.agents.chat.turn_messages import (
     LineWait,
     ThreadState,
     TurnInput,
@@ -44,7 +44,7 @@ from countermand.agents.turn.messages import (
     report_waits,
     wait_of,
 )
-from countermand.agents.turn.served import queue_of_runs
+from countermand.agents.messages import Message
 from countermand.saga.driven.messages import (
     RISK,
     ClientRequest,

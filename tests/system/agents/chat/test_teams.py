@@ -6,11 +6,11 @@ import pytest
 from langchain_core.messages import ToolMessage
 
 from countermand import Agent, SagaState
+from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.turn_messages import TurnResult
 from countermand.agents.models.clients import WINDOW
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
-from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.team import Team
-from countermand.agents.turn.messages import TurnResult
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
 from order_desk.agents import desk

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand.agents.context.messages import MAX_CONVERSATION_BYTES
-from countermand.agents.conversation.client import SessionBusy
-from countermand.agents.conversation.state import MAX_TEXT, SessionInput, SessionStatus, TurnState
-from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
+from countermand.agents.chat.client import SessionBusy
+from countermand.agents.chat.session import MAX_QUEUED, ChatSession
+from countermand.agents.chat.session_state import MAX_TEXT, SessionInput, SessionStatus, TurnState
+from countermand.agents.messages import MAX_CONVERSATION_BYTES
 from countermand.testing.servers import until
 from tests.support.contexts import settled_context
 from tests.support.sagas.env import DemoEnv, Talk

@@ -13,11 +13,11 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import FailureError
 
-from countermand.agents.context.attachments import Attachments
-from countermand.agents.context.messages import Message, Notice, Withdrawn, as_notice
+from countermand.agents.chat.attachments import Attachments
+from countermand.agents.chat.ending import Ending, ending_of
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.messages import Message, Notice, Withdrawn, as_notice
 from countermand.agents.models.answers import refusal_of, why_incomplete
-from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.served import ServedGraph
 from countermand.cache.values import ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor

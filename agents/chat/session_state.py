@@ -6,9 +6,9 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand.agents.context.attachments import Attachments
-from countermand.agents.context.messages import Withdrawn
-from countermand.agents.turn.served import ServedGraph
+from countermand.agents.chat.attachments import Attachments
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.messages import Withdrawn
 from countermand.cache.values import ContextRef, Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked

@@ -16,8 +16,8 @@ from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
-from countermand.agents.turn.messages import Relay, TurnInput, TurnResult, describe_rollback, result_of_turn
-from countermand.agents.turn.workflow import ANSWERED, NEXT_MESSAGE, start_saga
+from countermand.agents.chat.turn import ANSWERED, NEXT_MESSAGE, start_saga
+from countermand.agents.chat.turn_messages import Relay, TurnInput, TurnResult, describe_rollback, result_of_turn
 from countermand.saga.history.requests import owned_by
 from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, wait_until
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT

@@ -23,9 +23,9 @@ from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.context.ledger_note import TRANSACTIONS
-from countermand.agents.conversation.state import Edit, Say, SessionInput, SessionStatus, TurnState, TurnTicket
-from countermand.agents.conversation.turns import (
+from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.session_state import Edit, Say, SessionInput, SessionStatus, TurnState, TurnTicket
+from countermand.agents.chat.session_turn import (
     LateReports,
     SessionTurn,
     TurnRequest,
@@ -36,8 +36,8 @@ from countermand.agents.conversation.turns import (
     summary_of_turn,
     turn_id_of,
 )
-from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.messages import TOOL_MISSING, Relay
+from countermand.agents.chat.turn_messages import TOOL_MISSING, Relay
+from countermand.agents.graphs.ledger_note import TRANSACTIONS
 from countermand.cache.values import Fact, FactConflict, Facts, PutFact
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import owned_by

@@ -40,16 +40,8 @@ from countermand.agents.calls.langgraph_internals import Graph, pending_interrup
 from countermand.agents.calls.options import TransactionOptions
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.transaction import Begin, Finished, Served, Transaction, logger
-from countermand.agents.context.attachments import AttachmentReader, user_message
-from countermand.agents.context.messages import from_json, provider_messages
-from countermand.agents.context.store import EXPIRED, TEXT, ConversationStore
-from countermand.agents.graphs.wrap import Wrapping, wrapping_of
-from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.files import check_model_files
-from countermand.agents.serving.loop import GraphLoop
-from countermand.agents.serving.output import Output
-from countermand.agents.serving.state import ChatGraph, added_messages, context_for, servable, shown_values
-from countermand.agents.serving.thread import (
+from countermand.agents.chat.attachments import AttachmentReader, user_message
+from countermand.agents.chat.checkpointer import (
     TAKEOVER_DELAY,
     TURN,
     BufferedRunSaver,
@@ -57,9 +49,17 @@ from countermand.agents.serving.thread import (
     WriteAhead,
     last_checkpoint,
 )
-from countermand.agents.serving.waits import resumption, waits_of
-from countermand.agents.turn.messages import ThreadState
-from countermand.agents.turn.workflow import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.agents.chat.graph_loop import GraphLoop
+from countermand.agents.chat.graph_output import Output
+from countermand.agents.chat.graph_state import ChatGraph, added_messages, context_for, servable, shown_values
+from countermand.agents.chat.interrupts import resumption, waits_of
+from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
+from countermand.agents.chat.turn import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.agents.chat.turn_messages import ThreadState
+from countermand.agents.graphs.wrap import Wrapping, wrapping_of
+from countermand.agents.messages import from_json, provider_messages
+from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.files import check_model_files
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
 from countermand.cache.values import Snapshot

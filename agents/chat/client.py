@@ -32,19 +32,19 @@ from temporalio.common import Priority, WorkflowIDConflictPolicy, WorkflowIDReus
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.context.attachments import (
+from countermand.agents.chat.attachments import (
     Attachment,
     Attachments,
     store_file,
 )
-from countermand.agents.context.messages import Withdrawn, WithdrawnEffect, cut_text
-from countermand.agents.context.store import TEXT
-from countermand.agents.conversation.state import MAX_INLINE, Edit, Say, SessionInput, StoredText, TurnState, TurnTicket
-from countermand.agents.conversation.turns import turn_id_of
-from countermand.agents.conversation.workflow import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
-from countermand.agents.turn.messages import TOOL_MISSING, TurnInput, TurnResult
-from countermand.agents.turn.served import ServedGraph
-from countermand.agents.turn.workflow import GraphTurn
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.session import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
+from countermand.agents.chat.session_state import MAX_INLINE, Edit, Say, SessionInput, StoredText, TurnState, TurnTicket
+from countermand.agents.chat.session_turn import turn_id_of
+from countermand.agents.chat.store import TEXT
+from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.turn_messages import TOOL_MISSING, TurnInput, TurnResult
+from countermand.agents.messages import Withdrawn, WithdrawnEffect, cut_text
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest

@@ -1,1 +1,0 @@
-"""What a model reads: the messages of a conversation, and how workers share them."""
