@@ -14,14 +14,14 @@ import tempfile
 import time
 import uuid
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from statistics import median
 
 from audit import order as entries_of_order
+from delaying_proxy import DelayingProxy
 from keys import create_keys
 from order_list import order as record_of_order
-from sqlalchemy import make_url
 
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
@@ -57,27 +57,9 @@ def append_for_a_while(folder: Path, database: str, in_flight: int) -> int:
     return ended
 
 
-async def delaying_proxy(host: str, port: int, delay: float) -> asyncio.Server:
-    """Forward connections, and hold back each answer."""
-
-    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, seconds: float) -> None:
-        with closing(writer), suppress(ConnectionError):
-            while data := await reader.read(2**20):
-                await asyncio.sleep(seconds)
-                writer.write(data)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        far_reader, far_writer = await asyncio.open_connection(host, port)
-        await asyncio.gather(forward(reader, far_writer, 0), forward(far_reader, writer, delay))
-
-    return await asyncio.start_server(serve, "127.0.0.1", 0)
-
-
 async def measure(folder: Path, database: str, delay_ms: float) -> dict[str, object]:
     create_keys(folder)
-    url = make_url(database)
-    proxy = await delaying_proxy(url.host or "127.0.0.1", url.port or 5432, delay_ms / 1000)
-    delayed = url.set(host="127.0.0.1", port=proxy.sockets[0].getsockname()[1]).render_as_string(hide_password=False)
+    delayed = await DelayingProxy(delay_ms / 1000).start(database)
 
     with ProcessPoolExecutor(PROCESSES, multiprocessing.get_context("spawn")) as processes:
 

@@ -3,6 +3,14 @@
 """A LangGraph checkpointer on Countermand's SQL database, for the threads of served graphs.
 
 LangGraph's savers for these databases would each add dependencies, and they leave metadata unencrypted.
+
+Each checkpoint has a graph's whole state, so a conversation's storage would grow with the square of its length. To
+prevent that, ``compact`` keeps one checkpoint for each turn, and only the newest in full. The others are *reverse
+deltas*, which have no copy of the messages that a newer checkpoint has too::
+
+    turn 1    a delta of about 300 bytes, whose base is turn 2    read only to edit the second message
+    turn 2    a delta whose base is turn 3
+    turn 3    the whole state                                     the next turn reads this one row
 """
 
 import asyncio
@@ -23,17 +31,33 @@ from langgraph.checkpoint.base import (
     CheckpointMetadata,
     CheckpointTuple,
     DeltaChannelHistory,
+    PendingWrite,
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from sqlalchemy import Connection, Double, Index, Insert, LargeBinary, Select, Text, delete, func, select, update
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from sqlalchemy import (
+    Connection,
+    Delete,
+    Double,
+    Index,
+    Insert,
+    LargeBinary,
+    Select,
+    Text,
+    delete,
+    func,
+    select,
+    update,
+)
 from sqlalchemy.dialects import postgresql, sqlite
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, aliased, mapped_column
 from typing_extensions import override
 
+from countermand.cache.deltas import apply_delta, encode_delta
 from countermand.cache.serializer import DataSerializer
 from countermand.saga.storage.database import open_database, reading, truncate_journal, writing
-from countermand.saga.storage.envelope import Cipher, Envelope, Place
+from countermand.saga.storage.envelope import Cipher, Envelope, Place, Undecodable
 from countermand.saga.storage.schema import Schema
 
 _MAX_BYTES = 2**29
@@ -58,6 +82,8 @@ class _CheckpointRow(_Tables):
     checkpoint: Mapped[str] = mapped_column(_Key, primary_key=True)
     written: Mapped[float] = mapped_column(Double)
     body: Mapped[bytes] = mapped_column(LargeBinary)
+    # If the body is a delta, the checkpoint of the same namespace to which it applies.
+    base: Mapped[str | None] = mapped_column(_Key)
 
 
 class _WriteRow(_Tables):
@@ -73,7 +99,7 @@ class _WriteRow(_Tables):
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-CHECKPOINT_SCHEMA = Schema("checkpoints", _Tables.metadata, version=1)
+CHECKPOINT_SCHEMA = Schema("checkpoints", _Tables.metadata, version=2)
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
@@ -87,12 +113,46 @@ class SerializedRow(NamedTuple):
         key: The values of the columns that identify the row, and for which its body is encrypted.
         plain: The body, before its compression and encryption.
         replaces: Whether it overwrites a row with the same key, which is otherwise kept.
+        base: If the body is a delta, the id of the checkpoint to which it applies.
     """
 
     table: type[_CheckpointRow | _WriteRow]
     key: dict[str, Any]
     plain: bytes
     replaces: bool
+    base: str | None = None
+
+    @property
+    def checkpoint_id(self) -> str:
+        """The id of the checkpoint, or of the one after which the write was made."""
+        return self.key["checkpoint"]
+
+    @property
+    def place(self) -> Place:
+        """The place for which the body is encrypted."""
+        return _place_of(self.table, self.key, self.base)
+
+    def as_delta_of(self, newer: "SerializedRow") -> "SerializedRow":
+        """This checkpoint in a form that needs a newer one, which must then be neither changed nor deleted."""
+        return self._replace(plain=encode_delta(self.plain, newer.plain), base=newer.checkpoint_id)
+
+
+def checkpoint_row(config: RunnableConfig, plain: bytes) -> SerializedRow:
+    """The row of the checkpoint that a config names. ``plain`` is its serialized form."""
+    return SerializedRow(_CheckpointRow, _key_of(config), plain, replaces=True)
+
+
+def dump_checkpoint(serde: SerializerProtocol, saved: CheckpointTuple) -> SerializedRow:
+    """Serialize a checkpoint that any checkpointer has returned, without its pending writes."""
+    parent_id = get_checkpoint_id(saved.parent_config) if saved.parent_config else None
+    return checkpoint_row(saved.config, _serialize(serde, [saved.checkpoint, saved.metadata, parent_id]))
+
+
+def load_checkpoint(serde: SerializerProtocol, row: SerializedRow, writes: list[PendingWrite]) -> CheckpointTuple:
+    """Rebuild a checkpoint from its row, which is no delta."""
+    checkpoint, metadata, parent_id = _deserialize(serde, row.plain)
+    parent = _config_of(**row.key | {"checkpoint": parent_id}) if parent_id else None
+    return CheckpointTuple(_config_of(**row.key), checkpoint, metadata, parent, writes)
 
 
 class BlockingSaver(BaseCheckpointSaver[Any]):
@@ -216,7 +276,7 @@ class SqlSaver(BlockingSaver):
         # The config names the checkpoint from which this one continues.
         contents = [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)]
         key = _key_of(config) | {"checkpoint": checkpoint["id"]}
-        return SerializedRow(_CheckpointRow, key, self._serialize(contents), replaces=True)
+        return SerializedRow(_CheckpointRow, key, _serialize(self.serde, contents), replaces=True)
 
     def serialize_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
@@ -228,28 +288,63 @@ class SqlSaver(BlockingSaver):
         for number, (channel, value) in enumerate(writes):
             # LangGraph gives its special channels, such as errors and interrupts, fixed places of their own.
             key = _key_of(config) | {"task": task_id, "place": WRITES_IDX_MAP.get(channel, number), "path": task_path}
-            rows.append(SerializedRow(_WriteRow, key, self._serialize([channel, value]), replaces=are_all_special))
+            plain = _serialize(self.serde, [channel, value])
+            rows.append(SerializedRow(_WriteRow, key, plain, replaces=are_all_special))
         return rows
 
     def store(self, rows: Sequence[SerializedRow]) -> None:
         """Store rows in one transaction, with the result of storing them one by one."""
+        by_statement = self._sealed(rows)
+        if by_statement:
+            with self._writing() as connection:
+                for statement, parameters in by_statement.items():
+                    connection.execute(statement, parameters)
+
+    def _sealed(self, rows: Sequence[SerializedRow]) -> dict[Insert, Sequence[dict[str, object]]]:
+        """Encrypt rows, and group their columns by the statement that stores them."""
         written = datetime.now(UTC).timestamp()
         by_statement: dict[Insert, dict[Place, dict[str, object]]] = {}
         for row in rows:
-            is_checkpoint = row.table is _CheckpointRow
-            place = _place_of("checkpoint" if is_checkpoint else "task's write", row.key)
-            columns: dict[str, object] = {**row.key, "body": self._envelope.seal(row.plain, place)}
-            if is_checkpoint:
-                columns["written"] = written
+            columns: dict[str, object] = {**row.key, "body": self._envelope.seal(row.plain, row.place)}
+            if row.table is _CheckpointRow:
+                columns |= {"written": written, "base": row.base}
             # PostgreSQL refuses a statement that changes one row twice.
             by_place = by_statement.setdefault(self._inserts[row.table, row.replaces], {})
-            if row.replaces or place not in by_place:
-                by_place[place] = columns
+            if row.replaces or row.place not in by_place:
+                by_place[row.place] = columns
+        return {statement: [*by_place.values()] for statement, by_place in by_statement.items()}
 
-        if by_statement:
-            with self._writing() as connection:
-                for statement, by_place in by_statement.items():
-                    connection.execute(statement, [*by_place.values()])
+    def read_row(self, config: RunnableConfig) -> SerializedRow | None:
+        """Read the checkpoint that a config names, without deserializing it; None if there is none."""
+        with reading(self._engine) as connection:
+            return self._read_row(_key_of(config), connection)
+
+    def compact(self, newest: SerializedRow, previous: SerializedRow | None) -> None:
+        """Delete what a thread has stored on the way to a checkpoint, and turn the one it began from into a delta.
+
+        Deltas and their bases stay, and so do the namespaces that outlive a task. Don't use this for a graph with a
+        ``DeltaChannel``, whose checkpoints need their ancestors.
+
+        Args:
+            newest: A checkpoint of the outermost graph, exactly as it is stored. If it is no longer stored in full,
+                the caller is late, and nothing is changed.
+            previous: The checkpoint from which the run has started, if any.
+        """
+        deltas = self._sealed([previous.as_delta_of(newest)] if previous else [])
+        thread = newest.key["thread"]
+        other = aliased(_CheckpointRow)
+        bases = select(other.base).where(other.thread == thread, other.base.is_not(None))
+        is_needed = _CheckpointRow.base.is_not(None) | _CheckpointRow.checkpoint.in_(bases)
+        # An update, because it locks the row on PostgreSQL.
+        lock_newest = update(_CheckpointRow).filter_by(**newest.key, base=None).values(base=None)
+
+        with self._writing() as connection:
+            if not connection.execute(lock_newest).rowcount:
+                return
+            for statement, parameters in deltas.items():
+                connection.execute(statement, parameters)
+            connection.execute(_delete_before(_CheckpointRow, thread, newest.checkpoint_id).where(~is_needed))
+            connection.execute(_delete_before(_WriteRow, thread, newest.checkpoint_id))
 
     @override
     def delete_thread(self, thread_id: str) -> None:
@@ -284,20 +379,37 @@ class SqlSaver(BlockingSaver):
         order = (_WriteRow.path, _WriteRow.task, _WriteRow.place)
         of_writes = select(_WriteRow.task, _WriteRow.place, _WriteRow.path, _WriteRow.body)
         with reading(self._engine) as connection:
-            body = connection.scalar(select(_CheckpointRow.body).filter_by(**key))
-            rows = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
-        if body is None:
+            row = self._read_row(key, connection)
+            stored_writes = connection.execute(of_writes.filter_by(**key).order_by(*order)).all()
+        if row is None:
             return None
 
-        state, metadata, parent_id = self._open(body, _place_of("checkpoint", key))
-        writes: list[tuple[str, str, Any]] = []
-        for task, place, path, write in rows:
-            row = key | {"task": task, "place": place, "path": path}
-            channel, value = self._open(write, _place_of("task's write", row))
+        writes: list[PendingWrite] = []
+        for task, place, path, body in stored_writes:
+            write_key = key | {"task": task, "place": place, "path": path}
+            plain = self._envelope.open(body, _place_of(_WriteRow, write_key))
+            channel, value = _deserialize(self.serde, plain)
             writes.append((task, channel, value))
+        return load_checkpoint(self.serde, row, writes)
 
-        parent = _config_of(thread, namespace, parent_id) if parent_id else None
-        return CheckpointTuple(_config_of(**key), state, metadata, parent, writes)
+    def _read_row(self, key: dict[str, Any], connection: Connection) -> SerializedRow | None:
+        """Read and decrypt a checkpoint. If it is a delta, follow its bases to a whole checkpoint, and rebuild it."""
+        chain: list[bytes] = []
+        checkpoint_id: str | None = key["checkpoint"]
+        while checkpoint_id is not None:
+            link = key | {"checkpoint": checkpoint_id}
+            stored = connection.execute(select(_CheckpointRow.body, _CheckpointRow.base).filter_by(**link)).first()
+            if stored is None and chain:
+                raise Undecodable(f"checkpoint {key['checkpoint']} depends on {checkpoint_id}, which was deleted")
+            if stored is None:
+                return None
+            chain.append(self._envelope.open(stored.body, _place_of(_CheckpointRow, link, stored.base)))
+            checkpoint_id = stored.base
+
+        plain = chain.pop()
+        for delta in reversed(chain):
+            plain = apply_delta(delta, plain)
+        return SerializedRow(_CheckpointRow, key, plain, replaces=True)
 
     @contextmanager
     def _writing(self) -> Generator[Connection]:
@@ -305,14 +417,24 @@ class SqlSaver(BlockingSaver):
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
             yield connection
 
-    def _serialize(self, value: object) -> bytes:
-        """Serialize a value. Its first line names the format, which ``_open`` needs."""
-        kind, data = self.serde.dumps_typed(value)
-        return kind.encode() + b"\n" + data
 
-    def _open(self, body: bytes, place: Place) -> Any:  # noqa: ANN401 - whatever a graph has stored
-        kind, _, data = self._envelope.open(body, place).partition(b"\n")
-        return self.serde.loads_typed((kind.decode(), data))
+def _serialize(serde: SerializerProtocol, value: object) -> bytes:
+    """Serialize a value. Its first line names the format, which ``_deserialize`` needs."""
+    kind, data = serde.dumps_typed(value)
+    return kind.encode() + b"\n" + data
+
+
+def _deserialize(serde: SerializerProtocol, plain: bytes) -> Any:  # noqa: ANN401 - whatever a graph has stored
+    """Read what ``_serialize`` has written."""
+    kind, _, data = plain.partition(b"\n")
+    return serde.loads_typed((kind.decode(), data))
+
+
+def _delete_before(table: type[_CheckpointRow | _WriteRow], thread: str, checkpoint_id: str) -> Delete:
+    """Build the statement that deletes a thread's older rows, in the outermost graph and in those of single tasks."""
+    # LangGraph ends a subgraph's namespace with a colon and its task's id, unless the subgraph has a memory of its own.
+    is_temporary = (table.namespace == "") | table.namespace.contains(":")
+    return delete(table).where(table.thread == thread, is_temporary, table.checkpoint < checkpoint_id)
 
 
 def _select_keys(config: RunnableConfig | None, before: RunnableConfig | None) -> Select[str, str, str]:
@@ -336,11 +458,13 @@ def _select_keys(config: RunnableConfig | None, before: RunnableConfig | None) -
     return query.order_by(_CheckpointRow.checkpoint.desc())
 
 
-def _place_of(kind: str, columns: Mapping[str, str | int]) -> Place:
+def _place_of(table: type[_CheckpointRow | _WriteRow], key: Mapping[str, str | int], base: str | None = None) -> Place:
     """The place for which a row's body is encrypted, so that the body can't be read if it is copied to another row.
 
     The place needs no tenant, since a thread's id is that of a workflow, and so unique.
     """
+    kind = "checkpoint" if table is _CheckpointRow else "task's write"
+    columns = key if base is None else {**key, "base": base}
     return Place("", kind, tuple(columns[name] for name in sorted(columns)))
 
 

@@ -1,5 +1,6 @@
 """The values of the cache: immutable models, stored as JSON, never as pickle."""
 
+import base64
 import hashlib
 from functools import cached_property
 from typing import Annotated, Literal, Self
@@ -71,10 +72,19 @@ class Context(Versioned):
 
 
 class Snapshot(Versioned):
-    """The checkpoint with which a session's turn has ended: ``data`` is what its serializer wrote, in Base64."""
+    """The checkpoint with which a session's turn has ended. ``data`` is its serialized form, in Base64."""
 
-    kind: str
     data: str
+
+    @classmethod
+    def of(cls, plain: bytes, *, tenant: str, session: str, version: int) -> Self:
+        """Make a snapshot of a serialized checkpoint."""
+        return cls(tenant=tenant, session=session, version=version, data=base64.b64encode(plain).decode())
+
+    @property
+    def plain(self) -> bytes:
+        """The serialized checkpoint."""
+        return base64.b64decode(self.data)
 
 
 class Fact(Frozen):

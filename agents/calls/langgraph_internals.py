@@ -28,7 +28,7 @@ from langgraph import errors, func
 from langgraph._internal._config import ensure_config
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.checkpoint.base import Checkpoint, CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -187,6 +187,37 @@ def awaited_nodes(saved: CheckpointTuple) -> set[str]:
         elif channel.startswith(_TRIGGERS) and value not in _EMPTY_JOINS:
             awaited.add(channel.rpartition(":")[2])
     return awaited - {END}
+
+
+class TranscriptLists:
+    """Lets a checkpointer without transcripts store a ``TranscriptChannel``, as the list of its messages.
+
+    That channel (LangGraph 1.3, in beta) gives a checkpointer only the messages that a checkpoint adds. Once it is
+    restored from a list, it behaves like ``add_messages``. So only the transcripts that one run begins are needed.
+    """
+
+    def __init__(self) -> None:
+        self._messages: dict[str, list[object]] = {}
+
+    def flatten(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Return a checkpoint with lists in place of its transcripts. Call it for each checkpoint, in their order."""
+        values = checkpoint["channel_values"]
+        # Older releases have no such type to import.
+        lists = {name: self._add(value) for name, value in values.items() if type(value).__name__ == "_TranscriptWrite"}
+        if not lists:
+            return checkpoint
+        flattened = checkpoint.copy()
+        flattened["channel_values"] = values | lists
+        return flattened
+
+    def _add(self, write: Any) -> list[object]:  # noqa: ANN401 - its type is private
+        # An edit forks a new transcript, which shares the first ``base`` messages with its parent.
+        earlier = self._messages.get(write.transcript_id) or self._messages.get(write.parent_transcript_id, [])
+        messages = [*earlier[: write.base], *(entry.value for entry in write.entries)]
+        if len(messages) != write.head:
+            raise ValueError(f"a transcript has {len(messages)} messages, not {write.head}: use add_messages instead")
+        self._messages[write.transcript_id] = messages
+        return messages
 
 
 def current_messages() -> Sequence[object]:

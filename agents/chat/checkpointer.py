@@ -14,7 +14,6 @@ tool. A model's *decisions* are the audit entries of its calls.
 """
 
 import asyncio
-import base64
 import math
 import threading
 import time
@@ -35,15 +34,22 @@ from langgraph.checkpoint.base import (
     CheckpointTuple,
     DeltaChannelHistory,
     get_checkpoint_id,
-    get_checkpoint_metadata,
 )
 from typing_extensions import override
 
 from countermand.agents.calls.caller import SyncCaller
+from countermand.agents.calls.langgraph_internals import TranscriptLists
 from countermand.agents.calls.scope import TASK, CallScope
 from countermand.agents.calls.transaction import Served, Transaction
 from countermand.agents.graphs.threads import NAMESPACE_PREFIX
-from countermand.cache.checkpoints import BlockingSaver, SerializedRow, SqlSaver
+from countermand.cache.checkpoints import (
+    BlockingSaver,
+    SerializedRow,
+    SqlSaver,
+    checkpoint_row,
+    dump_checkpoint,
+    load_checkpoint,
+)
 from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Effect
@@ -262,16 +268,22 @@ class WriteAhead(BaseCallbackHandler):
         return _Notes(self._risk(), self._transaction.memo.objections(), self._transaction.reads.is_tainted)
 
 
-class _Written(NamedTuple):
-    """A checkpoint of the outermost graph, with what the cache needs to rebuild its ``CheckpointTuple``."""
+class RunStart(NamedTuple):
+    """Where a run begins in its thread.
 
-    checkpoint: Checkpoint
-    metadata: CheckpointMetadata
-    parent_id: str | None
+    Attributes:
+        thread: The thread's id.
+        turn: The name of the run's turn, which its checkpoints get as metadata.
+        checkpoint_id: The checkpoint that the run starts from; empty for a new thread.
+        cached: That checkpoint, if the cache has it.
+        continues: Whether an earlier run of the same turn has written that checkpoint.
+    """
 
-    @classmethod
-    def of(cls, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> "_Written":
-        return cls(checkpoint, get_checkpoint_metadata(config, metadata), parent_id=get_checkpoint_id(config))
+    thread: str
+    turn: str
+    checkpoint_id: str
+    cached: Snapshot | None
+    continues: bool
 
 
 class RunSaver(BlockingSaver):
@@ -283,54 +295,79 @@ class RunSaver(BlockingSaver):
         head: The id of the checkpoint that the run starts from, and later of the last one that it has written.
     """
 
-    def __init__(
-        self,
-        store: "BaseCheckpointSaver[Any]",
-        thread: str,
-        turn: str,
-        ahead: WriteAhead,
-        *,
-        head: str,
-        cached: Snapshot | None,
-    ) -> None:
+    def __init__(self, store: "BaseCheckpointSaver[Any]", start: RunStart, ahead: WriteAhead) -> None:
         super().__init__(serde=store.serde)
-        self.head = head
+        self.head = start.checkpoint_id
         self._store = store
-        self._thread = thread
-        self._turn = turn
+        self._start = start
         self._ahead = ahead
-        self._cached = cached
-        self._last_written: _Written | None = None
+        self._transcripts = TranscriptLists()
+        self._written_namespaces: set[str] = set()
+        # The outermost graph's checkpoints that need not be read from the store, by their ids.
+        self._known_rows: dict[str, SerializedRow] = {}
+        if start.cached is not None:
+            self._known_rows[self.head] = checkpoint_row(self._config_at(self.head), start.cached.plain)
+        self._preloaded: CheckpointTuple | None = None
+
+    def preload(self) -> bool:
+        """Read the checkpoint that the run starts from, and return whether it still exists. This call blocks."""
+        self._preloaded = self._read_head()
+        return self._preloaded is not None
 
     def snapshot(self, *, tenant: str, version: int) -> Snapshot | None:
-        """The last checkpoint that the run has written, for the cache."""
-        if self._last_written is None:
-            return None
-        kind, data = self.serde.dumps_typed(list(self._last_written))
-        encoded = base64.b64encode(data).decode()
-        return Snapshot(tenant=tenant, session=self._thread, version=version, kind=kind, data=encoded)
+        """The run's last checkpoint, for the cache. This call blocks."""
+        row = self._row_at(self.head)
+        return row and Snapshot.of(row.plain, tenant=tenant, session=self._start.thread, version=version)
+
+    def compact(self, previous_turn: str) -> None:
+        """After a turn's last checkpoint, delete its others, and shrink that of the previous turn. This call blocks."""
+        # A graph's own checkpointer keeps all its checkpoints, which the application may read.
+        if not isinstance(self._store, SqlSaver) or self.head == previous_turn:
+            return
+        if newest := self._row_at(self.head):
+            self._store.compact(newest, self._row_at(previous_turn))
+
+    def _row_at(self, checkpoint_id: str) -> SerializedRow | None:
+        if checkpoint_id and checkpoint_id not in self._known_rows and (row := self._read_row(checkpoint_id)):
+            self._known_rows[checkpoint_id] = row
+        return self._known_rows.get(checkpoint_id)
+
+    def _read_row(self, checkpoint_id: str) -> SerializedRow | None:
+        at = self._config_at(checkpoint_id)
+        if isinstance(self._store, SqlSaver):
+            return self._store.read_row(at)
+        saved = self._store.get_tuple(at)
+        return saved and dump_checkpoint(self.serde, saved)
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         namespace = config["configurable"].get("checkpoint_ns", "")
-        is_for_head = not namespace and not get_checkpoint_id(config)
-        saved = self._read_head() if is_for_head else self._read(config)
+        if not namespace and not get_checkpoint_id(config):
+            saved = self._read_head()
+        elif self._is_new_task(namespace):
+            saved = None
+        else:
+            saved = self._read(config)
         # Also without a checkpoint, a read shows that this namespace will be stored, so that its tools have to wait.
         self._ahead.has_read(namespace, saved.checkpoint["id"] if saved else "")
         return saved
 
+    def _is_new_task(self, namespace: str) -> bool:
+        """Whether a namespace belongs to a task that has no checkpoint yet. Each turn's tasks have new ids."""
+        return ":" in namespace and not self._start.continues and namespace not in self._written_namespaces
+
     def _read_head(self) -> CheckpointTuple | None:
-        # The cached checkpoint is the one that the run starts from, so the run's first write makes it stale.
-        if self._cached is not None and self._last_written is None:
-            return self._from_snapshot(self._cached)
         if not self.head:
             return None
+        if self.head == self._start.checkpoint_id:
+            if saved := self._preloaded:
+                # The graph may change what it gets, so this is used once.
+                self._preloaded = None
+                return saved
+            if self._start.cached is not None:
+                # A turn has ended with this checkpoint, so no task has written anything after it.
+                return load_checkpoint(self.serde, self._known_rows[self.head], writes=[])
         return self._read(self._config_at(self.head))
-
-    def _from_snapshot(self, snapshot: Snapshot) -> CheckpointTuple:
-        checkpoint, metadata, parent_id = self.serde.loads_typed((snapshot.kind, base64.b64decode(snapshot.data)))
-        parent_config = self._config_at(parent_id) if parent_id else None
-        return CheckpointTuple(self._config_at(self.head), checkpoint, metadata, parent_config, pending_writes=[])
 
     @override
     def put(
@@ -346,11 +383,13 @@ class RunSaver(BlockingSaver):
                 # The checkpoint is dropped. LangGraph still expects the config that would name it.
                 return _config_naming(checkpoint, config)
 
-            saved = self._store.put(config, checkpoint, self._with_decisions(metadata), new_versions)
+            self._written_namespaces.add(namespace)
+            plain = self._transcripts.flatten(checkpoint)
+            saved = self._store.put(config, plain, self._with_decisions(metadata), new_versions)
 
             is_outermost_graph = not namespace
             if is_outermost_graph:
-                self._advance_head(_Written.of(config, checkpoint, metadata))
+                self.head = checkpoint["id"]
                 # This checkpoint ends a superstep, so none of the tasks before it will run again.
                 self._ahead.all_tasks_saved()
             return saved
@@ -380,20 +419,16 @@ class RunSaver(BlockingSaver):
     def _with_decisions(self, metadata: CheckpointMetadata) -> CheckpointMetadata:
         return cast("CheckpointMetadata", {**metadata, _DECISIONS: self._ahead.decisions.dump()})
 
-    def _advance_head(self, written: _Written) -> None:
-        self.head = written.checkpoint["id"]
-        self._last_written = written
-
     def _read(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Read a checkpoint. If an earlier run of this turn wrote it, take over that run's unsent model decisions."""
         with self._ahead.lost_in_outage():
             saved = self._store.get_tuple(config)
-        if saved is not None and saved.metadata.get(TURN) == self._turn:
+        if saved is not None and saved.metadata.get(TURN) == self._start.turn:
             self._ahead.decisions.restore(saved.metadata.get(_DECISIONS, "[]"))
         return saved
 
     def _config_at(self, checkpoint_id: str) -> RunnableConfig:
-        return {"configurable": {"thread_id": self._thread, "checkpoint_ns": "", "checkpoint_id": checkpoint_id}}
+        return {"configurable": {"thread_id": self._start.thread, "checkpoint_ns": "", "checkpoint_id": checkpoint_id}}
 
 
 def _config_naming(checkpoint: Checkpoint, config: RunnableConfig) -> RunnableConfig:
@@ -405,7 +440,15 @@ class _CheckpointBuffer:
     """Rows that are not stored yet. ``head`` is the newest checkpoint of the outermost graph among them."""
 
     rows: list[SerializedRow] = field(default_factory=list[SerializedRow])
-    head: _Written | None = None
+    head: SerializedRow | None = None
+
+    def drop_before(self, checkpoint: SerializedRow) -> None:
+        """Drop the older checkpoints of a namespace, with the writes that have led to this one."""
+
+        def is_superseded(row: SerializedRow) -> bool:
+            return row.key["namespace"] == checkpoint.key["namespace"] and row.checkpoint_id < checkpoint.checkpoint_id
+
+        self.rows = [row for row in self.rows if not is_superseded(row)]
 
 
 class BufferedRunSaver(RunSaver):
@@ -418,19 +461,19 @@ class BufferedRunSaver(RunSaver):
     - before a read that may need it, and before any write that is not buffered;
     - after a second at the latest, so that a slow node does not put the work of earlier ones at risk.
 
+    Only the last checkpoint of each graph is stored, since a run continues from no other. But a checkpoint with a
+    ``DeltaChannel`` has no value for that, and needs the writes of its ancestors.
+
     While a later run would repeat an undeclared tool, nothing is buffered, since each write may end that risk.
     """
 
-    def __init__(
-        self, store: SqlSaver, thread: str, turn: str, ahead: WriteAhead, *, head: str, cached: Snapshot | None
-    ) -> None:
-        super().__init__(store, thread, turn, ahead, head=head, cached=cached)
+    def __init__(self, store: SqlSaver, start: RunStart, ahead: WriteAhead) -> None:
+        super().__init__(store, start, ahead)
         self._sql = store
         self._buffer = _CheckpointBuffer()
         # The graph's loop takes only the first lock, which is never held during a transaction.
         self._buffer_lock = threading.Lock()
         self._flush_lock = threading.RLock()
-        self._written_namespaces: set[str] = set()
 
     @override
     async def aput(
@@ -445,8 +488,14 @@ class BufferedRunSaver(RunSaver):
         if self._ahead.has_unsaved_risk or namespace.startswith(NAMESPACE_PREFIX):
             return await super().aput(config, checkpoint, metadata, new_versions)
         with self._ahead.writing(namespace, checkpoint["id"]), self._ahead.lost_in_outage():
-            row = self._sql.serialize_checkpoint(config, checkpoint, self._with_decisions(metadata))
-            self._add([row], namespace, head=None if namespace else _Written.of(config, checkpoint, metadata))
+            plain = self._transcripts.flatten(checkpoint)
+            row = self._sql.serialize_checkpoint(config, plain, self._with_decisions(metadata))
+            with self._buffering(namespace) as buffer:
+                if not metadata.get("counters_since_delta_snapshot"):
+                    buffer.drop_before(row)
+                buffer.rows.append(row)
+                if not namespace:
+                    buffer.head = row
         return _config_naming(checkpoint, config)
 
     @override
@@ -458,7 +507,8 @@ class BufferedRunSaver(RunSaver):
             return
         with self._ahead.lost_in_outage():
             rows = self._sql.serialize_writes(config, writes, task_id, task_path)
-        self._add(rows, config["configurable"].get("checkpoint_ns", ""))
+        with self._buffering(config["configurable"].get("checkpoint_ns", "")) as buffer:
+            buffer.rows += rows
 
     @override
     def put(self, *args: Any, **kwargs: Any) -> RunnableConfig:
@@ -496,14 +546,20 @@ class BufferedRunSaver(RunSaver):
             if buffer.head is not None:
                 self._advance_head(buffer.head)
 
-    def _add(self, rows: Sequence[SerializedRow], namespace: str, *, head: _Written | None = None) -> None:
+    def _advance_head(self, stored: SerializedRow) -> None:
+        if self.head != self._start.checkpoint_id:
+            self._known_rows.pop(self.head, None)
+        self.head = stored.checkpoint_id
+        self._known_rows[self.head] = stored
+
+    @contextmanager
+    def _buffering(self, namespace: str) -> Generator[_CheckpointBuffer]:
+        """Lock the buffer, to add rows of a namespace. The first rows start the timer for its flush."""
         with self._buffer_lock:
-            buffer = self._buffer
-            if not buffer.rows:
-                asyncio.get_running_loop().call_later(_BUFFERED_FOR, self._flush_when_due, buffer)
-            buffer.rows += rows
-            buffer.head = head or buffer.head
+            if not self._buffer.rows:
+                asyncio.get_running_loop().call_later(_BUFFERED_FOR, self._flush_when_due, self._buffer)
             self._written_namespaces.add(namespace)
+            yield self._buffer
 
     def _flush_when_due(self, buffer: _CheckpointBuffer) -> None:
         def flush() -> None:

@@ -15,7 +15,7 @@ import asyncio
 import json
 import mimetypes
 import uuid
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -48,7 +48,14 @@ from countermand.agents.messages import Withdrawn, WithdrawnEffect, cut_text
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.requests import StoredData, bounded_gather, if_found, owned_by, read_start_input
+from countermand.saga.history.requests import (
+    StoredData,
+    bounded_gather,
+    follow_history,
+    if_found,
+    owned_by,
+    read_start_input,
+)
 from countermand.saga.history.restored import STOPPED
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError, IdempotencyError
@@ -64,7 +71,7 @@ from countermand.saga.requests import check_key
 from countermand.saga.revocation.client import revoke
 
 POLL_INTERVAL = timedelta(milliseconds=100)
-"""The time between two queries for the ledger of a running saga."""
+"""The time between two requests about a turn that is just starting or ending."""
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
@@ -284,50 +291,67 @@ class Chat:
     async def watch(self, ticket: TurnTicket) -> AsyncGenerator[SagaReport | str]:
         """Yield the saga's ledger whenever it changes, and the model's words as they arrive, until the turn ends.
 
-        Without a feed, or if it becomes unavailable, only the ledger is read, every ``POLL_INTERVAL``.
+        While nothing happens, this only waits on open requests. Without a feed, there are no words.
         """
+        # None follows the end of the turn, or an error of one of the tasks.
+        updates: asyncio.Queue[SagaReport | str | None] = asyncio.Queue()
         answer = asyncio.create_task(self.result(ticket))
-        words: asyncio.Queue[str] = asyncio.Queue()
-        following = asyncio.create_task(self._read_words(ticket, words))
+        readers = [asyncio.create_task(read(ticket, updates)) for read in (self._read_words, self._read_reports)]
+        for task in (answer, *readers):
+            task.add_done_callback(lambda _: updates.put_nowait(None))
+
         last_report: SagaReport | None = None
         try:
-            while not answer.done():
-                # A wait for a provider can be long, so the saga is queried less often meanwhile.
-                waits_for_provider = last_report is not None and bool(last_report.pending)
-                await asyncio.wait({answer}, timeout=1 if waits_for_provider else POLL_INTERVAL.total_seconds())
-                while not words.empty():
-                    yield words.get_nowait()
-                if answer.done():
-                    break
-                report = await self.report(ticket)
-                if report is not None and report != last_report:
-                    last_report = report
-                    yield report
-
+            while not (answer.done() and updates.empty()):
+                update = await updates.get()
+                if isinstance(update, str):
+                    yield update
+                elif update is None:
+                    _raise_errors_of(readers)
+                elif update != last_report:
+                    last_report = update
+                    yield update
             if answer.exception() is None and answer.result().saga != last_report:
                 yield answer.result().saga
         finally:
-            answer.cancel()
-            following.cancel()
+            for task in (answer, *readers):
+                task.cancel()
 
     async def report(self, ticket: TurnTicket) -> SagaReport | None:
         """The report of a turn's saga; None if it has not started, or no worker responds."""
-        saga_id = ticket.saga_id
-        if self.graph.keep_open:
-            # The ticket then names a ``RelayedTurn``, whose input names the saga. A queued turn has no input yet.
-            with suppress(RPCError):
-                turn = await read_start_input(self.client, saga_id, TurnInput)
-                if turn.relay:
-                    saga_id = turn.relay.saga
-        return await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)
+        try:
+            return await read_report(self.client, await self._saga_of(ticket), within=_QUERY_TIMEOUT)
+        except RPCError:
+            return None
 
-    async def _read_words(self, ticket: TurnTicket, words: asyncio.Queue[str]) -> None:
-        """Put the words of the model's answer into a queue as they arrive in the feed."""
+    async def _saga_of(self, ticket: TurnTicket) -> str:
+        """The id of a turn's saga. Raises ``RPCError`` if that is not known before the turn has started."""
+        if not self.graph.keep_open:
+            return ticket.saga_id
+        # The ticket names a ``RelayedTurn``, whose input names the saga.
+        turn = await read_start_input(self.client, ticket.saga_id, TurnInput)
+        return turn.relay.saga if turn.relay else ticket.saga_id
+
+    async def _read_reports(self, ticket: TurnTicket, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+        """Query the turn's saga whenever its history has grown, until it has ended."""
+        for pause in _pauses():
+            # The turn may be queued, or Temporal may be restarting.
+            with suppress(RPCError):
+                saga_id = await self._saga_of(ticket)
+                async for _ in follow_history(self.client, saga_id):
+                    while (report := await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)) is None:  # noqa: ASYNC110 - no event says that a worker is back
+                        await asyncio.sleep(_QUERY_TIMEOUT.total_seconds())
+                    updates.put_nowait(report)
+                return
+            await asyncio.sleep(pause)
+
+    async def _read_words(self, ticket: TurnTicket, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+        """Pass on the words of the model's answer as they arrive in the feed."""
         if self.feed is None:
             return
         async for event in self.feed.for_tenant(self.tenant).tail(self.session, BEGINNING):
             if isinstance(event, FeedEvent) and event.kind == TEXT and event.data.get("saga") == ticket.saga_id:
-                await words.put(str(event.data.get("text", "")))
+                updates.put_nowait(str(event.data.get("text", "")))
 
     async def result(self, ticket: TurnTicket) -> TurnResult:
         """Wait for the turn's result.
@@ -336,6 +360,7 @@ class Chat:
             TurnLost: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
         """
         handle = self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id)
+        pauses = _pauses()
         while True:
             try:
                 return await handle.result()
@@ -348,7 +373,7 @@ class Chat:
                 session = await self.client.get_workflow_handle(self.session).describe()
                 if session.close_time is not None:
                     raise TurnLost(f"session {self.session!r} ended before turn {ticket.turn} was started") from error
-                await asyncio.sleep(POLL_INTERVAL.total_seconds())
+                await asyncio.sleep(next(pauses))
             except WorkflowFailureError as error:
                 why = as_one_line(str(error.cause))
                 # ``STOPPED`` is the reason with which the restore of a backup terminates a saga.
@@ -372,6 +397,20 @@ class Chat:
         """Wait until the turn has ended in any way."""
         with suppress(CountermandError, RPCError):
             await self.result(ticket)
+
+
+def _pauses() -> Iterator[float]:
+    """The seconds between requests for a turn that has not started. Most start at once, but a queued one may wait."""
+    pause = 0.05
+    while True:
+        yield pause
+        pause = min(1.5 * pause, 2)
+
+
+def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        if task.done():
+            task.result()
 
 
 def _authority(session: SessionInput | Chat) -> object:

@@ -24,7 +24,7 @@ from typing import Any, cast
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AnyMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langgraph.channels import LastValue
+from langgraph.channels import DeltaChannel, LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphDrained
@@ -46,13 +46,14 @@ from countermand.agents.chat.checkpointer import (
     TURN,
     BufferedRunSaver,
     RunSaver,
+    RunStart,
     WriteAhead,
     last_checkpoint,
 )
 from countermand.agents.chat.graph_loop import GraphLoop
 from countermand.agents.chat.graph_output import Output
 from countermand.agents.chat.graph_state import ChatGraph, added_messages, context_for, servable, shown_values
-from countermand.agents.chat.interrupts import resumption, waits_of
+from countermand.agents.chat.interrupts import resumption, waits_at_breakpoint, waits_of
 from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
 from countermand.agents.chat.turn import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.agents.chat.turn_messages import ThreadState
@@ -62,7 +63,6 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import check_model_files
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.feed import Feed
-from countermand.cache.values import Snapshot
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.values import well_formed
 from countermand.saga.pipeline.faults import retry_after_of
@@ -105,6 +105,8 @@ class GraphRunner:
         self.context = context
         self.checkpointer = _checkpointer_of(self.graph, conversations)
         self.files = AttachmentReader()
+        # A ``DeltaChannel`` is rebuilt from the writes of all earlier checkpoints, and stores each value only once.
+        self.needs_history = any(isinstance(channel, DeltaChannel) for channel in self.graph.channels.values())
         self.has_breakpoints = _has_breakpoints(self.graph)
         self.loop = loop or GraphLoop()
         self._owns_loop = loop is None
@@ -208,7 +210,7 @@ class _Run:
         # Runs share the graph, but each has its own checkpointer, and its tenant's store.
         self._graph = copy(runner.graph)
         self._graph.store = runner.store_for(self._tenant)
-        configurable = {**turn.configurable, "thread_id": self._thread}
+        configurable = {**turn.graph.configurable_for(turn.principal), **turn.configurable, "thread_id": self._thread}
         self._config: RunnableConfig = {"configurable": configurable, "metadata": {TURN: given.name}}
         self._output = Output()
 
@@ -225,6 +227,8 @@ class _Run:
         if is_last_run and self._turn.session is None and isinstance(store, SqlSaver):
             # A batch line or a dry run has no next turn, so its thread can be erased. Only our checkpointer does that.
             await asyncio.to_thread(store.retire, self._thread)
+        elif output.is_complete and not self._runner.needs_history:
+            await asyncio.to_thread(saver.compact, self._turn.thread.checkpoint)
 
         thread = ThreadState(
             checkpoint=saver.head,
@@ -283,19 +287,19 @@ class _Run:
         if cache is not None and last_turn.digest and not resume_from:
             cached = await cache.for_tenant(self._tenant).snapshot(self._thread, last_turn.digest)
 
-        saver = self._saver_at(resume_from or last_turn.checkpoint, cached)
-        must_be_in_store = bool(saver.head) and cached is None
-        if must_be_in_store and await saver.aget_tuple(self._config) is None:
+        checkpoint_id = resume_from or last_turn.checkpoint
+        saver = self._saver_at(RunStart(self._thread, self._given.name, checkpoint_id, cached, bool(resume_from)))
+        if checkpoint_id and not await asyncio.to_thread(saver.preload):
             raise ApplicationError(EXPIRED, non_retryable=True)
         self._graph.checkpointer = saver
         return saver
 
-    def _saver_at(self, head: str, cached: Snapshot | None) -> RunSaver:
+    def _saver_at(self, start: RunStart) -> RunSaver:
         store = self._runner.checkpointer
         # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
         if not isinstance(store, SqlSaver) or self._runner.has_breakpoints:
-            return RunSaver(store, self._thread, self._given.name, self._ahead, head=head, cached=cached)
-        saver = BufferedRunSaver(store, self._thread, self._given.name, self._ahead, head=head, cached=cached)
+            return RunSaver(store, start, self._ahead)
+        saver = BufferedRunSaver(store, start, self._ahead)
         self._served.flush_checkpoints = saver.flush
         return saver
 
@@ -343,8 +347,7 @@ class _Run:
             # The lost run has committed, but left no checkpoint. Starting over would repeat its work.
             return RunOutput()
         if self._may_skip_breakpoint():
-            # Without interrupts, this asks a person whether to continue past the breakpoint.
-            return RunOutput(waits=waits_of([]))
+            return RunOutput(waits=await self._wait_at_breakpoint())
         is_first_run_of_saga = given.client <= 1
         if not is_first_run_of_saga:
             await self._load_progress()
@@ -388,7 +391,12 @@ class _Run:
     async def _paused_output(self, error: BaseException | None) -> RunOutput:
         """Return what a paused run waits for, once the saga knows whether the next run can safely continue it."""
         worker_exits = isinstance(error, GraphDrained)
-        waits = Waits() if worker_exits else waits_of(self._output.interrupts)
+        if worker_exits:
+            waits = Waits()
+        elif self._output.interrupts:
+            waits = waits_of(self._output.interrupts)
+        else:
+            waits = await self._wait_at_breakpoint()
         if waits.questions:
             # A graph that interrupts itself has chosen to repeat that node, with any undeclared tools in it.
             await asyncio.to_thread(self._ahead.all_tasks_saved)
@@ -396,6 +404,9 @@ class _Run:
             # Nothing is written. This call sends the saga what has changed, such as an undeclared tool that has run.
             await asyncio.to_thread(self._ahead.may_write)
         return RunOutput(waits=waits, seen=self._transaction.reads.state())
+
+    async def _wait_at_breakpoint(self) -> Waits:
+        return waits_at_breakpoint(await self._graph.aget_state(self._config, subgraphs=True))
 
     async def _stream(self, graph_input: object) -> BaseException | None:
         """Run the graph on its own loop, where its code does not see the activity. Returns the error that ends it."""

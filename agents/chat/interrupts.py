@@ -1,14 +1,15 @@
 """What an interrupted run waits for: calls of its saga, or people's answers to the graph's own interrupts."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from langgraph.types import Command, Interrupt
+from langchain_core.messages import AIMessage, ToolCall
+from langgraph.types import Command, Interrupt, StateSnapshot
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.chat.turn import INTERRUPT, Question, Waits
+from countermand.agents.chat.turn import BREAKPOINT, INTERRUPT, Question, Waits
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep
@@ -17,13 +18,10 @@ from countermand.tools import name_index
 
 
 def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
-    """Sort a run's interrupts into approvals, pending steps and questions. No interrupts means a breakpoint."""
+    """Sort a run's interrupts into approvals, pending steps and questions."""
     approvals: list[str] = []
     pending: list[PendingStep] = []
     questions: dict[str, tuple[Question, ...]] = {}
-    if not interrupts:
-        questions["breakpoint"] = (_plain_question("The graph has reached a breakpoint. Continue?"),)
-
     for interrupt in interrupts:
         value = to_jsonable_python(interrupt.value, fallback=str)
         match value:
@@ -38,6 +36,28 @@ def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
             case _:
                 questions[_key(interrupt)] = (_plain_question(value),)
     return Waits(approvals=tuple(approvals), pending=tuple(pending), questions=questions)
+
+
+def waits_at_breakpoint(state: StateSnapshot) -> Waits:
+    """Ask for the approval of each tool call that would run after a breakpoint, or else whether to continue."""
+    # A subgraph may share its messages with its parent.
+    calls = {repr(call): call for call in _pending_calls(state)}.values()
+    questions = [_question_about(call["name"], to_jsonable_python(call["args"], fallback=str)) for call in calls]
+    if not questions:
+        questions.append(_plain_question("Shall I continue?"))
+    return Waits(questions={BREAKPOINT: tuple(questions)})
+
+
+def _pending_calls(state: StateSnapshot) -> Iterator[ToolCall]:
+    """Yield the calls in the last message of a graph, and of each subgraph that has stopped with it."""
+    match state.values:
+        case {"messages": [*_, AIMessage() as last]}:
+            yield from last.tool_calls
+        case _:
+            pass
+    for task in state.tasks:
+        if isinstance(task.state, StateSnapshot):
+            yield from _pending_calls(task.state)
 
 
 def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:

@@ -26,7 +26,7 @@ _FIRST_CHECK = timedelta(seconds=5)
 """The delay before the first check that the saga was not terminated; it doubles after each check."""
 
 
-@workflow.defn(name="RelayedTurn")
+@workflow.defn(name="RelayedTurn", sandboxed=False)
 class RelayedTurn:
     """Hands a message to its saga, and returns the answer. Cancelling this workflow cancels the saga."""
 

@@ -1,13 +1,23 @@
 """``ServedGraph``: how conversations and batches refer to the graph that answers them."""
 
+import re
+from collections.abc import Mapping
 from datetime import timedelta
 from operator import not_
+from typing import Self, cast
 
 from pydantic import Field
 
 from countermand.saga.driven.messages import Rollback
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import ID_PATTERN, Frozen
+from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
+
+RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|dry_run|idempotency_key|__.*")
+"""The keys of ``config["configurable"]`` that an operator can't set."""
+
+_USER = "{user}"
+_TENANT = "{tenant}"
 
 
 class ServedGraph(Frozen):
@@ -25,6 +35,7 @@ class ServedGraph(Frozen):
         tools: Those of its tools that the workers have to serve.
         takes_model: Whether a turn can choose its model, because its context is a ``TurnContext``.
         context_fields: The fields of its runtime context that a line of a batch can set.
+        configurable: Values for each run's ``config["configurable"]``, which may have ``{user}`` and ``{tenant}``.
     """
 
     name: str = Field(pattern=ID_PATTERN)
@@ -38,6 +49,29 @@ class ServedGraph(Frozen):
     tools: tuple[str, ...] = ()
     takes_model: bool = False
     context_fields: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+
+    def configurable_for(self, principal: Principal) -> dict[str, str]:
+        """The values of ``config["configurable"]`` for a principal: ``user_id``, and those that the operator has set.
+
+        Without a user, the keys that would name one are left out.
+        """
+        values: dict[str, str] = {}
+        for key, template in {"user_id": _USER, **self.configurable}.items():
+            if principal.user or _USER not in template:
+                values[key] = template.replace(_TENANT, principal.tenant).replace(_USER, principal.user or "")
+        return values
+
+    def with_configurable(self, configurable: Mapping[str, str]) -> Self:
+        """Return a copy with these templates. Raises ``CountermandError`` for a reserved key or an unknown field."""
+        for key, template in configurable.items():
+            if RESERVED_KEY.fullmatch(key):
+                raise CountermandError(f"the configurable key {key!r} belongs to LangGraph or Countermand: use another")
+            if not isinstance(cast("object", template), str):
+                raise CountermandError(f"configurable {key!r} is {template!r}: pass a text, or use graph.with_config()")
+            if unknown := {*re.findall(r"\{\w+\}", template)} - {_USER, _TENANT}:
+                raise CountermandError(f"configurable {key!r} names {min(unknown)}: use {_USER} or {_TENANT}")
+        return self.model_copy(update={"configurable": dict(configurable)})
 
     @property
     def authority(self) -> object:

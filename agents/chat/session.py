@@ -73,7 +73,7 @@ class _Accepted(NamedTuple):
     content: str
 
 
-@workflow.defn(name="ChatSession")
+@workflow.defn(name="ChatSession", sandboxed=False)
 class ChatSession:
     """Runs the turns of a conversation one at a time, in order. Its messages are stored elsewhere."""
 

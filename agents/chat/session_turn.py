@@ -19,6 +19,8 @@ from datetime import timedelta
 from typing import Any, Self
 
 from langchain_core.messages import AIMessage, AnyMessage
+from pydantic import Field
+from pydantic_core import to_json
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
@@ -38,6 +40,7 @@ from countermand.agents.chat.turn_messages import (
     result_of_turn,
 )
 from countermand.agents.messages import (
+    MAX_CONVERSATION_BYTES,
     Notice,
     as_json,
     as_notice,
@@ -53,7 +56,7 @@ from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, w
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
-from countermand.saga.model.types import Frozen, Principal, SagaOptions
+from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.policy.limits import SessionState
 
 _STORE_TIMEOUT = timedelta(seconds=30)
@@ -100,7 +103,7 @@ class LateReports(Frozen):
     reports: tuple[SagaReport, ...]
 
 
-@workflow.defn(name="SessionTurn")
+@workflow.defn(name="SessionTurn", sandboxed=False)
 class SessionTurn:
     """Runs one turn of a session. Cancelling it cancels the turn."""
 
@@ -220,24 +223,32 @@ class _Carried(Frozen):
 
     said: int = 0
     thread: ThreadState = ThreadState()
-    seen: SessionState = SessionState()
+    seen: SessionState = Field(default_factory=SessionState)
     asked_tools: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class _Conversation:
-    """A context in the form in which it is changed."""
+    """A context in the form in which it is changed.
+
+    Attributes:
+        messages: As JSON, since most turns only append to them.
+        stored: The conversation's newest stored context, which this one will replace.
+    """
 
     session: str
     tenant: str
     version: int
-    messages: Sequence[AnyMessage]
+    messages: Sequence[JsonObject]
     carried: _Carried
+    stored: Context | None = None
 
     def adding(self, messages: Sequence[AnyMessage], **carried: object) -> Self:
         """Return the next version, with ``messages`` appended, and the named fields of ``carried`` replaced."""
         changed = self.carried.model_copy(update={"said": self.carried.said + len(messages), **carried})
-        kept = drop_oldest_turns([*self.messages, *messages])
+        kept = (*self.messages, *as_json(messages))
+        if len(to_json(kept)) > MAX_CONVERSATION_BYTES:
+            kept = as_json(drop_oldest_turns(from_json(kept)))
         return replace(self, version=self.version + 1, messages=kept, carried=changed)
 
     def as_context(self) -> Context:
@@ -246,7 +257,7 @@ class _Conversation:
             tenant=self.tenant,
             session=self.session,
             version=self.version,
-            messages=as_json(self.messages),
+            messages=tuple(self.messages),
             state=self.carried.thread.values,
             carried=self.carried.model_dump(mode="json", exclude={"thread": {"values"}}),
         )
@@ -283,7 +294,7 @@ class ContextActivities:
         if conversation is not None and message.edit is not None:
             conversation = await self._cut_back(conversation, message.edit)
             if conversation is not None:
-                context = await self.store.write(conversation.as_context())
+                context = await self._write(conversation)
         # A turn with a ``refusal`` is still started, because its client waits for that workflow's result.
         if conversation is None:
             return turn.model_copy(update={"refusal": EXPIRED})
@@ -315,7 +326,7 @@ class ContextActivities:
         conversation = conversation.adding(
             [said, *result.conversation], thread=result.thread, seen=result.session_state
         )
-        return await self.store.write(conversation.as_context())
+        return await self._write(conversation)
 
     @activity.defn(name="add_settlements")
     async def add_settlements(self, late: LateReports) -> ContextRef | None:
@@ -324,7 +335,10 @@ class ContextActivities:
         if conversation is None:
             return late.context
         notices = [as_notice(AIMessage(describe_later_outcome(report)), Notice.SETTLEMENT) for report in late.reports]
-        return await self.store.write(conversation.adding(notices).as_context())
+        return await self._write(conversation.adding(notices))
+
+    async def _write(self, conversation: _Conversation) -> ContextRef:
+        return await self.store.write(conversation.as_context(), replacing=conversation.stored)
 
     async def _read(self, session: str, tenant: str, ref: ContextRef | None) -> _Conversation | None:
         """The conversation as of a context; an empty one without a context, and None if that is no longer stored."""
@@ -340,7 +354,7 @@ class ContextActivities:
         carried = _Carried.model_validate(context.carried)
         thread = carried.thread.model_copy(update={"values": context.state})
         carried = carried.model_copy(update={"thread": thread})
-        return _Conversation(session, tenant, context.version, from_json(context.messages), carried)
+        return _Conversation(session, tenant, context.version, context.messages, carried, stored=context)
 
     async def _cut_back(self, now: _Conversation, edit: Edit) -> _Conversation | None:
         """The conversation before an edited message. It keeps what the policy has learned since."""
@@ -349,15 +363,12 @@ class ContextActivities:
             return None
 
         # Notices of late rollbacks are kept, because they may be about the sagas of messages before the edited one.
-        late_notices = [
-            message
-            for message in now.messages
-            if is_notice(message, Notice.SETTLEMENT) and message not in before.messages
-        ]
+        added_since = from_json([message for message in now.messages if message not in before.messages])
+        late_notices = [message for message in added_since if is_notice(message, Notice.SETTLEMENT)]
         asked_tools = {*now.carried.asked_tools, *(effect.tool for effect in edit.withdrawn.remains)}
         notices = edit_notices(edit.withdrawn, late_notices)
         # The messages go back, but the versions of a conversation keep rising.
-        rewound = replace(before, version=now.version)
+        rewound = replace(before, version=now.version, stored=now.stored)
         return rewound.adding(notices, seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools)))
 
 

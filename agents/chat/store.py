@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
+from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import activity
 
@@ -60,9 +60,12 @@ class ConversationStore:
         await self._cache(stored)
         return stored
 
-    async def write(self, context: Context) -> ContextRef:
-        """Store a context, and return its reference. Storing it again changes nothing."""
-        await asyncio.to_thread(self._save, context)
+    async def write(self, context: Context, *, replacing: Context | None = None) -> ContextRef:
+        """Store a context, and return its reference. Storing it again changes nothing.
+
+        ``replacing`` is the conversation's newest context so far. It stays readable, but takes little space from now.
+        """
+        await asyncio.to_thread(self._save, context, replacing)
         await self._cache(context)
         return context.ref
 
@@ -77,18 +80,33 @@ class ConversationStore:
             return None
         return Context.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
 
-    def _save(self, context: Context) -> None:
-        checkpoint = empty_checkpoint()
-        checkpoint["id"] = _checkpoint_id(context.ref)
-        checkpoint["channel_values"] = {_CHANNEL: context.canonical}
-        # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
-        checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
+    def _save(self, context: Context, replacing: Context | None) -> None:
+        from countermand.cache.checkpoints import SqlSaver  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+        store = self.checkpointer
         thread: RunnableConfig = {"configurable": _thread_of(context.ref)}
-        self.checkpointer.put(thread, checkpoint, {"step": context.version}, checkpoint["channel_versions"])
+        checkpoint = _as_checkpoint(context)
+        if replacing is None or not isinstance(store, SqlSaver):
+            store.put(thread, checkpoint, {}, checkpoint["channel_versions"])
+            return
+        newest = store.serialize_checkpoint(thread, checkpoint, {})
+        previous = store.serialize_checkpoint(thread, _as_checkpoint(replacing), {})
+        store.store([newest, previous.as_delta_of(newest)])
 
     async def _cache(self, context: Context) -> None:
         if self.cache is not None:
             await self.cache.for_tenant(context.tenant).put(context.ref, context)
+
+
+def _as_checkpoint(context: Context) -> Checkpoint:
+    checkpoint = empty_checkpoint()
+    checkpoint["id"] = _checkpoint_id(context.ref)
+    # A context that is stored again must have the same bytes, because it may be the base of a delta.
+    checkpoint["ts"] = "1970-01-01T00:00:00+00:00"
+    checkpoint["channel_values"] = {_CHANNEL: context.canonical}
+    # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
+    checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
+    return checkpoint
 
 
 def _thread_of(ref: ContextRef) -> dict[str, str]:

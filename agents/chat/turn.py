@@ -79,6 +79,9 @@ MODEL_OUTAGE = "ModelOutage"
 INTERRUPT = "interrupt"
 """The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
 
+BREAKPOINT = "breakpoint"
+"""The key of the questions at a static breakpoint, which has no interrupt."""
+
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
@@ -439,7 +442,22 @@ class GraphTurn(ApplicationSaga):
         decisions: dict[str, list[asyncio.Task[ClosedApproval]]] = {}
         for key, questions in interrupts.items():
             decisions[key] = [self._put_to_inbox(question) for question in questions]
+        if BREAKPOINT in decisions:
+            await self._pass_breakpoint(decisions[BREAKPOINT])
+            return {}
         return {key: await self._answer_to(questions, decisions[key]) for key, questions in interrupts.items()}
+
+    async def _pass_breakpoint(self, asked: Sequence[asyncio.Task[ClosedApproval]]) -> None:
+        """Wait until all questions are granted. A graph can't skip one of its calls, so any refusal ends the saga."""
+        for next_decision in workflow.as_completed(asked):
+            self._end_unless_granted(await next_decision)
+            if self._is_over():
+                return
+
+    def _end_unless_granted(self, decision: ClosedApproval) -> None:
+        if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
+            reason = "no answer came in time" if decision.answer is ApprovalStatus.EXPIRED else "it was not approved"
+            self._end = EndRequest(commit=False, reason=reason)
 
     def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
         """Ask a question as a request for approval, and return the task that waits for the decision."""
@@ -456,9 +474,8 @@ class GraphTurn(ApplicationSaga):
             return {"decisions": [_as_review(decision) for decision in decisions]}
 
         (decision,) = decisions
-        if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
-            # A plain interrupt has no value for "no", unlike a review. So a denial or an expiry ends the saga.
-            self._end = EndRequest(commit=False, reason=f"the graph's question was not answered ({decision.answer})")
+        # A plain interrupt has no value for "no", unlike a review. So a denial or an expiry ends the saga.
+        self._end_unless_granted(decision)
         # The person's answer is the reason given with the approval: JSON or plain text. No reason means "yes".
         try:
             return json.loads(decision.reason or "true")

@@ -21,8 +21,11 @@ from countermand.agents.graphs.threads import NAMESPACE_PREFIX, Thread
 _TAINTED = f"{NAMESPACE_PREFIX}tainted"
 """The namespace of an empty checkpoint that marks a thread as having read untrusted text, on any branch."""
 
-_IDS = f"{NAMESPACE_PREFIX}ids_"
-"""Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned."""
+_IDS = f"{NAMESPACE_PREFIX}ids:"
+"""Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned.
+
+As in LangGraph's own namespaces, the colon marks one that no later run needs.
+"""
 
 
 class KeptReads:

@@ -28,7 +28,7 @@ from typing import Annotated, BinaryIO, NoReturn, cast
 from pydantic import Field, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
 
-from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.served_graph import RESERVED_KEY, ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
@@ -63,7 +63,6 @@ _LINE_END = re.compile(r"\r\n|\r|\n")
 _RECODE = "save it as UTF-8 text, or pass --encoding"
 _DELIMITERS = ",;\t"
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
-_RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|__.*")
 _FIRST_ROW = re.compile(r'(?: *[\r\n])*+((?:"[^"]*"|[^"\r\n])*+)')
 """Skips blank lines, and captures a CSV file's first row. Line ends within quotes don't end it."""
 
@@ -223,7 +222,7 @@ class LineTemplates(Frozen):
                 "lines can't have users of their own under four_eyes, which has to know who has started the batch"
             )
         for key in self.configurable:
-            if _RESERVED_KEY.fullmatch(key):
+            if RESERVED_KEY.fullmatch(key):
                 raise BatchInvalid(f"the configurable key {key!r} belongs to LangGraph or Countermand: use another")
         for field in self.context:
             if field not in graph.context_fields:

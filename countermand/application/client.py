@@ -347,7 +347,9 @@ class Countermand:
         )
         return TransactionBlock(self._begin, options)
 
-    def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
+    def serve(
+        self, graph: Graph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
+    ) -> ServedGraph:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
 
         Args:
@@ -356,6 +358,8 @@ class Countermand:
                 checkpointer; in Countermand's database if it has none, or one in memory.
             name: The same in all processes that serve this graph.
             policy: By default the one that it was wrapped with.
+            configurable: Values for each run's ``config["configurable"]``, as in ``{"passenger_id": "{user}"}``.
+                ``{user}`` and ``{tenant}`` stand for those of the principal. ``user_id`` is the user by default.
 
         Returns:
             What to pass to ``chat`` or ``run_batch``.
@@ -373,19 +377,22 @@ class Countermand:
 
         chat_graph = servable(graph, self._begin)
         self.activities.registry.discover(tools_in(graph).values())
-        served = self.describe(graph, name=name, policy=policy)
+        served = self.describe(graph, name=name, policy=policy, configurable=configurable)
         engine = self._running_engine()
         hosted = HostedGraph(chat_graph, self._begin, self.graph_loop)
         engine.submit(engine.serve_graph(name, hosted, self.settings.drain_seconds)).result()
         return served
 
-    def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> ServedGraph:
+    def describe(
+        self, graph: Graph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
+    ) -> ServedGraph:
         """Return what ``serve`` would return, without serving the graph in this process.
 
         Args:
             graph: As in ``serve``.
             name: As in ``serve``.
             policy: As in ``serve``.
+            configurable: As in ``serve``.
         """
         from countermand.agents.chat.graph_state import describe_graph
         from countermand.tools.builtin.toolset import BUILTIN
@@ -395,7 +402,7 @@ class Countermand:
         )
         if policy is not None:
             served = served.model_copy(update={"policy": policy, "replaces_policy": True})
-        return served.model_copy(update={"task_queue": self.task_queue})
+        return served.with_configurable(configurable or {}).model_copy(update={"task_queue": self.task_queue})
 
     def chat(
         self,

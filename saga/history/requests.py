@@ -1,12 +1,13 @@
 """Requests to Temporal: for a workflow that may not exist or is busy, for many at a time, and by search attributes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from temporalio import workflow
 from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
 from temporalio.client import Client, WithStartWorkflowOperation
@@ -100,6 +101,25 @@ async def count_workers(
     )
     description = await client.workflow_service.describe_task_queue(request, retry=True)
     return len({poller.identity for poller in description.pollers})
+
+
+async def follow_history(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
+    """Yield a workflow's history whenever it has grown, until the workflow closes. Temporal notifies; nothing polls.
+
+    Raises:
+        RPCError: The workflow does not exist, or Temporal does not respond.
+    """
+    pages = client.get_workflow_handle(workflow_id).fetch_history_events(wait_new_event=True)
+    events: list[HistoryEvent] = []
+    while True:
+        await pages.fetch_next_page()
+        if pages.current_page:
+            events += pages.current_page
+            yield events
+            # One step is several events, which a reader should get together.
+            await asyncio.sleep(0.1)
+        if pages.next_page_token is None:
+            return
 
 
 # What a workflow was started with, read from its history.

@@ -36,6 +36,12 @@ def counted(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def as_title(name: str) -> str:
+    """Format the name of a tool or an argument for people: ``book_flight`` becomes "Book flight"."""
+    words = name.replace("_", " ").strip()
+    return words[:1].upper() + words[1:]
+
+
 def as_time(moment: datetime) -> str:
     """Format a moment for people, in UTC."""
     return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"

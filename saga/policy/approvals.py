@@ -262,7 +262,7 @@ def describe_undo(tool: ToolSpec) -> str:
         return tool.undo.__doc__.strip().partition("\n")[0]
     # A lambda is named after its tool, as in ``pay.undo``, which would tell an approver nothing.
     if tool.undo_name is None or tool.undo_name == f"{tool.name}.undo":
-        return "the call can be undone, but its tool does not say how"
+        return "it can be undone"
     return tool.undo_name
 
 

@@ -20,6 +20,7 @@ from countermand.saga.model.reports import LASTING, Cause, Compensation, SagaSta
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.model.values import kind_of
+from countermand.saga.model.wording import as_title
 
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 """A field's name in the summary that a tool declares, such as ``{city}``."""
@@ -226,7 +227,7 @@ def _default_summary(step: RecordedStep) -> str:
         if is_text_or_number and not _is_named_like_id(name) and len(str(value)) <= _LONGEST_VALUE:
             values.append(str(value))
 
-    title = step.tool.replace("_", " ").capitalize()
+    title = as_title(step.tool)
     if not values:
         return title
     return f"{title}: {', '.join(values[:_VALUES_PER_CALL])}"

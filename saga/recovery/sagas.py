@@ -192,8 +192,10 @@ async def final_states(client: Client) -> list[tuple[str, SagaState]]:
     return states
 
 
-async def read_saga(client: Client, saga_id: str) -> SagaDetail:
+async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> SagaDetail:
     """Read one saga, including its recovery, its revocation and the decisions on its residuals.
+
+    Without ``queries``, no worker is asked, and the result lacks what a running saga waits for.
 
     Raises:
         SagaNotFound: No saga has this id.
@@ -202,7 +204,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     if not executions:
         return await _from_record(client, saga_id)
     state = _state_of(executions[-1])
-    report = await _query_report(client, executions[-1].id)
+    report = await _query_report(client, executions[-1].id) if queries else None
 
     # Without a worker to answer the query, the record still has the cause and the residuals.
     ending = report or await _record_in_state(client, saga_id, state)

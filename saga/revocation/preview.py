@@ -23,7 +23,7 @@ from countermand.saga.model.outlook import Cell, Outlook, value_mark
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Frozen, Text
-from countermand.saga.model.wording import without_detail
+from countermand.saga.model.wording import as_title, without_detail
 from countermand.saga.revocation.selection import ChosenSaga, ChosenStep
 
 _REMEMBERED = 10_000
@@ -92,6 +92,17 @@ class StepPreview(Frozen):
     def may_depend_on_others(self) -> bool:
         """Whether the undos of newer sagas may change its prospect."""
         return self.prospect in {Prospect.CONFLICT, Prospect.GONE} or self.note == _AFTER_OTHERS
+
+    @property
+    def title(self) -> str:
+        """The step's tool, for people."""
+        return as_title(self.call.partition("(")[0])
+
+    @property
+    def for_customer(self) -> str:
+        """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
+        prospect = Prospect.UNDO if self.prospect is Prospect.UNCHECKED else self.prospect
+        return f"{self.title}: {_IN_WORDS[prospect]}"
 
     def __str__(self) -> str:
         note = f" ({self.note})" if self.note else ""

@@ -15,7 +15,7 @@ from cyclopts import App, Parameter
 from pydantic import JsonValue
 
 from countermand.agents.chat.ending import Ending, ending_of
-from countermand.cli.options.sagas import SagaId, temporal_client
+from countermand.cli.options.sagas import SagaId, reading_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, stdout
 from countermand.runtime.audit_log import log_location, salts_location
@@ -223,7 +223,7 @@ def check(
 
 async def _known_to_temporal() -> list[tuple[str, SagaState]]:
     try:
-        async with temporal_client() as client:
+        async with reading_client() as (client, _):
             return await final_states(client)
     except TemporalUnreachable as error:
         raise TemporalUnreachable(f"{error}; or verify only the log, with --no-against-temporal") from error

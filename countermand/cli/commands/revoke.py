@@ -201,7 +201,7 @@ def _is_confirmed(found: JobStatus, *, yes: bool) -> bool:
         return False
     if yes:
         return True
-    return sys.stdin.isatty() and ask_to_undo(found)
+    return sys.stdin.isatty() and _ask_to_undo(found)
 
 
 def _awaits_confirmation(job: JobStatus) -> bool:
@@ -251,7 +251,7 @@ async def _revoke_one(
     return exit_code_of(report.state)
 
 
-def ask_to_undo(preview: JobStatus) -> bool:
+def _ask_to_undo(preview: JobStatus) -> bool:
     """Ask on standard input whether to confirm a preview."""
     stderr().print(f"Undo {counted(preview.to_undo, 'saga')}? [y/N] ", end="")
     try:

@@ -13,7 +13,7 @@ from temporalio.client import Client
 from countermand.agents.chat.turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import serve_local_undos
-from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, temporal_client
+from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, reading_client, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
@@ -249,9 +249,9 @@ async def list_(
     """
     if filters.given:
         return await _search(filters, state, limit, as_json=json_output)
-    async with temporal_client() as client:
+    async with reading_client() as (client, has_workers):
         lines = await list_sagas(client, state=state, limit=limit)
-        janitor = await janitor_health(client)
+        janitor = await janitor_health(client) if has_workers else None
     if json_output:
         print_json([line.model_dump(mode="json") for line in lines])
         return COMMITTED
@@ -261,7 +261,7 @@ async def list_(
         running = "yes" if line.running else ""
         table.add_row(line.id, line.state, running, f"{line.started:%Y-%m-%d %H:%M:%S}", seconds)
     stdout().print(table if lines else "No sagas found.")
-    if janitor.problem:
+    if janitor and janitor.problem:
         stderr().print(f"warning: {janitor.problem}", style="yellow")
     return COMMITTED
 
@@ -277,7 +277,7 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
         raise CommandError(as_one_line(error), USAGE) from error
 
     lines: list[SagaLine] = []
-    async with temporal_client() as client:
+    async with reading_client() as (client, _):
         while len(lines) < limit:
             page = await search_sagas(client, scope, search)
             if not page:
@@ -302,8 +302,8 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
 
     Example: countermand saga show chat-1a2b3c4d/t2
     """
-    async with temporal_client() as client:
-        detail = await read_saga(client, saga_id)
+    async with reading_client() as (client, has_workers):
+        detail = await read_saga(client, saga_id, queries=has_workers)
         usage_by_model = await usage_in(client, saga_id)
         tools = tools_of(client)
 

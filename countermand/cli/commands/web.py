@@ -15,7 +15,7 @@ from sse_starlette.sse import AppStatus
 from countermand.agents.chat.client import Chat
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
-from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_responder
+from countermand.cli.options.graphs import Configurable, GraphChoice, TeamChoice, choose_responder
 from countermand.cli.options.listening import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
@@ -48,10 +48,11 @@ async def web(
     model: Annotated[str | None, Parameter(help="The model of new conversations.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
+    configurable: Configurable = (),
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    responder = choose_responder(graph, team, leave_to_workers=True)
+    responder = choose_responder(graph, team, leave_to_workers=True).configured(configurable)
     settings = responder.settings
     served = responder.graph
     chosen = responder.choose_model(model)

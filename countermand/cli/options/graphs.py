@@ -17,9 +17,9 @@ sagas of the user's own graph run on its application's task queue, and the other
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
 
 from cyclopts import Parameter
 
@@ -55,6 +55,14 @@ GraphChoice = Annotated[
 
 TeamChoice = Annotated[str | None, Parameter(name="--team", help="A YAML file with a team, in place of a graph.")]
 
+Configurable = Annotated[
+    tuple[str, ...],
+    Parameter(
+        help="Set a key of the graph's config['configurable'], as in 'passenger_id={user}'; can be repeated.",
+        negative="",
+    ),
+]
+
 _PROJECT = "langgraph.json"
 
 
@@ -87,6 +95,14 @@ class Responder:
     def task_queue(self) -> str:
         """The task queue of its sagas."""
         return self.graph.task_queue or self.settings.task_queue
+
+    def configured(self, assignments: Sequence[str]) -> Self:
+        """Return a copy whose graph has the values of ``--configurable``. Raises ``CommandError``."""
+        templates = parse_assignments("--configurable", assignments)
+        try:
+            return replace(self, graph=self.graph.with_configurable(templates))
+        except CountermandError as error:
+            raise CommandError(str(error), USAGE) from error
 
     def choose_model(self, given: str | None) -> str:
         """Return the checked name of the model that is to answer, or "" if the graph uses its own.
@@ -136,6 +152,17 @@ class Responder:
 
     def _check_model(self, name: str, source: str) -> str:
         return check_model(name, self.tools, self.settings, source=source)
+
+
+def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]:
+    """Parse the values of a repeated option, such as ``region=eu``. Raises ``CommandError``."""
+    values: dict[str, str] = {}
+    for assignment in assignments:
+        key, is_assignment, value = assignment.partition("=")
+        if not is_assignment or key in values:
+            raise CommandError(f"{option} {assignment!r}: give each key once, as in 'region=eu'", USAGE)
+        values[key] = value
+    return values
 
 
 def choose_responder(

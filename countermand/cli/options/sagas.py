@@ -3,9 +3,9 @@
 import getpass
 import re
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from cyclopts import Parameter
 from temporalio.client import Client
@@ -19,6 +19,8 @@ from countermand.cli.terminal.console import (
 )
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.connect import find_servers
+from countermand.runtime.embedded.endpoints import Endpoints, ServersRunning
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
@@ -43,6 +45,36 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
         tools = configured_tools(settings)
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, settings=settings, tools=tools)
+
+
+class ReadingClient(NamedTuple):
+    """A client for a command that only reads. Without ``has_workers``, no query would get an answer."""
+
+    client: Client
+    has_workers: bool
+
+
+@asynccontextmanager
+async def reading_client() -> AsyncGenerator[ReadingClient]:
+    """Like ``temporal_client``, but starts only Temporal if no embedded servers run. So no saga or batch continues."""
+    settings = Settings()
+    tools = configured_tools(settings)
+    async with AsyncExitStack() as stack:
+        alone = await _temporal_unless_running(settings, stack) if settings.embedded else None
+        endpoints = alone or await stack.enter_async_context(use_servers(settings, notify=print_progress))
+        yield ReadingClient(await connect(endpoints, settings=settings, tools=tools), has_workers=alone is None)
+
+
+async def _temporal_unless_running(settings: Settings, stack: AsyncExitStack) -> Endpoints | None:
+    """Start the embedded Temporal server by itself; or return None, and keep the running servers from stopping."""
+    from countermand.runtime.embedded.servers import temporal_alone  # noqa: PLC0415 - it loads Redis's client
+
+    while (lease := await find_servers(settings.state_folder)) is None:
+        # Another command may be faster.
+        with suppress(ServersRunning):
+            return await stack.enter_async_context(temporal_alone(settings))
+    stack.callback(lease.writer.close)
+    return None
 
 
 def configured_tools(settings: Settings) -> Toolset:

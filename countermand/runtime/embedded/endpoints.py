@@ -57,6 +57,10 @@ class EmbeddedError(CountermandError):
     """An embedded server could not be started or reached."""
 
 
+class ServersRunning(EmbeddedError):
+    """Another process is using the state folder's servers."""
+
+
 # The supervisor's files in a state folder: its socket, and the lock that shows whether it runs.
 
 

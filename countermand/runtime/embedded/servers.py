@@ -23,7 +23,14 @@ from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, UpdateNa
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
-from countermand.runtime.embedded.endpoints import EmbeddedError, Endpoints, lock_folder, make_folder, write_private
+from countermand.runtime.embedded.endpoints import (
+    EmbeddedError,
+    Endpoints,
+    ServersRunning,
+    lock_folder,
+    make_folder,
+    write_private,
+)
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
 from countermand.saga.history.requests import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
@@ -312,13 +319,13 @@ async def temporal_alone(settings: Settings) -> AsyncGenerator[Endpoints]:
     """Run the state folder's Temporal without workers, and keep other commands from starting them meanwhile.
 
     Raises:
-        EmbeddedError: The servers are running.
+        ServersRunning: The servers are running.
     """
     folder = settings.state_folder
     await asyncio.to_thread(make_folder, folder)
     with lock_folder(folder) as lock:
         if lock is None:
-            raise EmbeddedError(
+            raise ServersRunning(
                 "the embedded servers and their workers are running: stop them first (countermand down)"
             )
         with Ports().reserved() as ports:

@@ -21,7 +21,7 @@ from countermand.agents.chat.relay import RelayedTurn
 from countermand.agents.chat.turn import GraphTurn
 from countermand.agents.chat.turn_messages import Relay, TurnResult
 from countermand.agents.messages import Withdrawn
-from countermand.saga.history.requests import if_found, read_start_input
+from countermand.saga.history.requests import follow_history, if_found, read_start_input
 from countermand.saga.history.runs import read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
 from countermand.saga.model.activity_inputs import STEP
@@ -40,9 +40,6 @@ _POLL_INTERVAL = 1.0
 _RELAYED_INTERVAL = 0.3
 """Seconds between two readings of a relayed turn's saga, whose steps a page can't follow by their events."""
 
-GATHER = 0.1
-"""Seconds to collect events before a page is updated: a step is several events."""
-
 
 class TurnStart(BaseModel):
     """The part of a turn's start input that a page shows."""
@@ -53,31 +50,13 @@ class TurnStart(BaseModel):
     withdrawn: Withdrawn | None = None
 
 
-async def changes(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
-    """Yield a workflow's history whenever it has grown, until the workflow closes. Temporal notifies; nothing polls.
-
-    Raises:
-        RPCError: The workflow does not exist, or Temporal does not respond.
-    """
-    pages = client.get_workflow_handle(workflow_id).fetch_history_events(wait_new_event=True)
-    events: list[HistoryEvent] = []
-    while True:
-        await pages.fetch_next_page()
-        if pages.current_page:
-            events += pages.current_page
-            yield events
-            await asyncio.sleep(GATHER)
-        if pages.next_page_token is None:
-            return
-
-
 async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
     """Yield a saga whenever it changes, until it has ended, including the recovery of one that was terminated.
 
     Raises:
         RPCError: The saga does not exist, or Temporal does not respond.
     """
-    async for events in changes(client, saga_id):
+    async for events in follow_history(client, saga_id):
         if _is_relayed(events):
             # The turn's steps are in another history.
             break

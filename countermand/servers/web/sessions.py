@@ -21,6 +21,7 @@ from countermand.agents.chat.session import SHOWN_TURNS
 from countermand.agents.chat.store import TEXT
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import NAME, FeedEvent
+from countermand.saga.history.requests import follow_history
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
@@ -28,7 +29,7 @@ from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.access.users import MESSAGE_COST, Permission, User, owner_of_session
 from countermand.servers.web.live import Table
-from countermand.servers.web.sagas import changes, follow_saga, read_view
+from countermand.servers.web.sagas import follow_saga, read_view
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView
 
@@ -94,7 +95,7 @@ class SessionReader:
         """Start a task for each turn that the session begins, until the session is closed."""
         while True:
             try:
-                async for events in changes(self.client, self.session):
+                async for events in follow_history(self.client, self.session):
                     self._start_turns(await self._newest_turn(events))
                 # A history also ends when its session continues as new. The loop then follows the next run.
                 described = await self.client.get_workflow_handle(self.session).describe()

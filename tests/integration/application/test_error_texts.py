@@ -207,7 +207,7 @@ def test_an_approver_does_not_read_the_made_up_name_of_a_lambda() -> None:
     @compensable(undo=lambda: None)
     def pay() -> None: ...
 
-    assert describe_undo(pay.declaration) == "the call can be undone, but its tool does not say how"
+    assert describe_undo(pay.declaration) == "it can be undone"
 
 
 def test_a_served_graph_with_a_fixed_principal_is_told_what_to_change(sagas: Countermand, desk: Desk) -> None:

@@ -15,6 +15,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, AnyMessage
+from langchain_core.runnables import RunnableConfig
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -32,6 +33,7 @@ from countermand import (
 )
 from countermand.agents import ServedGraph
 from countermand.application.conversation import Conversation
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.stuck import why_stuck
@@ -252,6 +254,47 @@ async def test_a_run_that_stays_at_a_breakpoint_does_not_commit(sagas: Counterma
     turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=False))
 
     assert (turn.ending, desk.made, desk.booked) == ("compensated", ["flight"], [])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("grants", [(True, True), (True, False), (False,)])
+async def test_a_breakpoint_shows_the_calls_that_would_run_and_needs_all_to_be_granted(
+    sagas: Countermand, desk: Desk, grants: tuple[bool, ...], is_nested: bool
+) -> None:
+    agent = desk.agent("book:piano book:stool", interrupt_before=["tools"])
+    chat = sagas.chat(serve(sagas, chain(agent) if is_nested else agent))
+    client = await sagas.client()
+    saying = asyncio.create_task(chat.asay("The usual."))
+
+    async def asked() -> tuple[ApprovalRequest, ...]:
+        report = await read_report(client, f"{chat.session}/t1")
+        return report.approvals if report else ()
+
+    await until(asked)
+    requests = await asked()
+    assert [(request.tool, request.args) for request in requests] == [
+        ("book", {"what": "piano"}),
+        ("book", {"what": "stool"}),
+    ]
+    for request, granted in zip(reversed(requests), grants, strict=False):
+        await decide_approval(client, request.id, granted=granted, by="grace")
+
+    await saying
+    assert sorted(desk.made) == (["piano", "stool"] if all(grants) else [])
+
+
+def test_a_graphs_config_has_its_user_and_what_the_operator_has_set(sagas: Countermand) -> None:
+    def show(_state: MessagesState, config: RunnableConfig) -> dict[str, object]:
+        values = config.get("configurable", {})
+        return {"messages": [AIMessage(" ".join(values.get(key, "-") for key in ("user_id", "passenger", "shop")))]}
+
+    served = sagas.serve(chain(show), name="config", configurable={"passenger": "{tenant}/{user}", "shop": "Oslo"})
+
+    assert sagas.chat(served, principal=Principal(user="ada", tenant="acme")).say("Hi").text == "ada acme/ada Oslo"
+    assert sagas.chat(served).say("Hi").text == "- - Oslo"
+    for invalid in {"thread_id": "mine"}, {"passenger": "{customer}"}:
+        with pytest.raises(CountermandError, match="configurable"):
+            sagas.serve(chain(show), name="config", configurable=invalid)
 
 
 async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, desk: Desk) -> None:

@@ -3,6 +3,7 @@
 """A conversation with a served graph is that graph's thread, and a turn continues from its checkpoints."""
 
 import asyncio
+import secrets
 import sqlite3
 import threading
 import uuid
@@ -19,6 +20,7 @@ from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, AnyMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import tool
+from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import END, START, MessagesState, StateGraph
@@ -419,6 +421,8 @@ def test_checkpoints_share_transactions_but_are_stored_before_an_effect(sagas: C
     def book() -> None:
         """Book a seat."""
         stored_at["effect"] = stored_steps()
+        with closing(open_checkpoints(sagas.settings)) as store:
+            stored_at["steps"] = [saved.checkpoint["id"] for saved in store.list(_thread(session))]
 
     async def think(state: MessagesState) -> dict[str, object]:
         return {"messages": [AIMessage(f"step {len(state['messages'])}")]}
@@ -440,7 +444,58 @@ def test_checkpoints_share_transactions_but_are_stored_before_an_effect(sagas: C
     assert sagas.chat(served, session=session).say("go").ending == "committed"
 
     assert stored_at["effect"][-1] == "step 20"
+    # Without the buffer, each of the 20 supersteps would have been stored.
+    assert len(stored_at["steps"]) < 10
+
+
+def stored_bytes(sagas: Countermand, session: str) -> int:
     with closing(sqlite3.connect(sagas.settings.state_folder / "checkpoints.db")) as database:
-        query = "SELECT count(DISTINCT written), count(*) FROM thread_checkpoints WHERE thread = ? AND namespace = ''"
-        transactions, checkpoints = database.execute(query, [session]).fetchone()
-    assert transactions < checkpoints / 2
+        queries = [
+            "SELECT total(length(body)) FROM thread_checkpoints WHERE thread = ?",
+            "SELECT total(length(body)) FROM thread_writes WHERE thread = ?",
+        ]
+        return sum(int(database.execute(query, [session]).fetchone()[0]) for query in queries)
+
+
+def ramble(state: MessagesState) -> dict[str, object]:
+    return {"messages": [AIMessage(f"{len(state['messages'])} {secrets.token_hex(5_000)}")]}
+
+
+async def test_a_conversation_stores_each_message_once_in_its_thread_and_once_in_its_transcript(
+    sagas: Countermand,
+) -> None:
+    chat = sagas.chat(sagas.serve(chain(chain(ramble)), name="rambler"))
+    turns = 10
+
+    answers = [(await chat.asay("More.")).text for _ in range(turns)]
+    await settled_context(await sagas.client(), chat.session)
+
+    assert [int(answer.split()[0]) for answer in answers] == [*range(1, 2 * turns, 2)]
+    # An answer compresses to a little over 5,000 bytes.
+    assert stored_bytes(sagas, chat.session) < turns * (2 * 6_000 + 2_000)
+
+
+@pytest.mark.parametrize("channel", ["delta", "transcript"])
+async def test_a_graph_keeps_its_messages_in_any_channel(sagas: Countermand, channel: str) -> None:
+    # The oldest supported LangGraph has no such module.
+    transcripts = pytest.importorskip("langgraph.channels.transcript")
+
+    def extend(messages: list[Any], writes: Any) -> list[Any]:
+        return [*messages, *(message for write in writes for message in write)]
+
+    class State(TypedDict):
+        messages: Annotated[
+            list[Any], DeltaChannel(extend) if channel == "delta" else transcripts.TranscriptChannel(list)
+        ]
+
+    def think(_state: State) -> State:
+        return {"messages": [AIMessage("hm", id=uuid.uuid4().hex)]}
+
+    def echo(state: State) -> State:
+        return {"messages": [AIMessage(" ".join(said.text[:2] for said in state["messages"]), id=uuid.uuid4().hex)]}
+
+    builder: Any = StateGraph(State)
+    graph = builder.add_sequence([think, echo]).add_edge(START, "think").compile()
+    chat = sagas.chat(sagas.serve(graph, name=channel))
+
+    assert [(await chat.asay(text)).text for text in ("aa", "bb", "cc")][-1] == "aa hm aa bb hm aa cc hm"

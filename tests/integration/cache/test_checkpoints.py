@@ -4,19 +4,27 @@
 
 import os
 import sqlite3
+import uuid
 from collections.abc import AsyncGenerator
 from contextlib import closing
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 
 import pytest
 from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.conformance import checkpointer_test, validate
+from typing_extensions import override
 
-from countermand.cache.checkpoints import SqlSaver
+from countermand.cache.checkpoints import SerializedRow, SqlSaver, checkpoint_row, load_checkpoint
+from countermand.cache.connection import Connection
+from countermand.cache.context import ContextCache
+from countermand.cache.values import Snapshot
 from countermand.payloads.encryption import AesGcm
 from countermand.saga.storage.envelope import Undecodable
 from tests.support.own_graphs import chain
+from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 CIPHER = AesGcm([os.urandom(32)])
 
@@ -42,6 +50,97 @@ def thread(name: str) -> RunnableConfig:
 
 async def test_it_passes_langgraphs_conformance_suite(tmp_path: Path) -> None:
     await assert_conforms(tmp_path / "threads.db")
+
+
+class _ThroughRedis(SqlSaver):
+    """Returns each checkpoint as the next turn gets it: from its snapshot in Redis."""
+
+    cache: ContextCache
+    versions = count()
+
+    @override
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        saved = await super().aget_tuple(config)
+        if saved is None:
+            return None
+        row = self.read_row(saved.config)
+        assert row is not None
+        written = Snapshot.of(row.plain, tenant=self.cache.tenant, session="suite", version=next(self.versions))
+        await self.cache.put_snapshot(written)
+        cached = await self.cache.snapshot("suite", written.digest)
+        assert cached is not None
+        return load_checkpoint(self.serde, checkpoint_row(saved.config, cached.plain), saved.pending_writes or [])
+
+
+async def test_its_checkpoints_pass_that_suite_through_the_redis_cache(tmp_path: Path) -> None:
+    with RedisServer(valkey_program(), tmp_path) as server:
+        async with Connection(server.url, PATIENT, cipher=CIPHER) as redis:
+
+            @checkpointer_test(name="through Redis")
+            async def saver() -> AsyncGenerator[SqlSaver]:
+                with closing(_ThroughRedis(tmp_path / "threads.db", CIPHER)) as opened:
+                    opened.cache = ContextCache(redis)
+                    yield opened
+
+            report = await validate(saver)
+
+    assert [failure for result in report.results.values() for failure in result.failures] == []
+    assert report.passed_all_base()
+
+
+class CompactedThread:
+    """A thread whose turns are compacted, each from the checkpoint of any earlier turn."""
+
+    def __init__(self, saver: SqlSaver) -> None:
+        self.saver = saver
+        self.name = uuid.uuid4().hex
+        self.graph = chain(chain(_idle), _idle, checkpointer=saver)
+
+    def turn(self, text: str, after: SerializedRow | None) -> SerializedRow:
+        self.graph.invoke({"messages": [text]}, self._at(after))
+        newest = self.saver.read_row(self.graph.get_state(self._at(None)).config)
+        assert newest is not None
+        self.saver.compact(newest, after)
+        return newest
+
+    def texts_at(self, row: SerializedRow) -> str:
+        return "".join(message.text for message in self.graph.get_state(self._at(row)).values["messages"])
+
+    def _at(self, row: SerializedRow | None) -> RunnableConfig:
+        checkpoint = {"checkpoint_id": row.checkpoint_id} if row else {}
+        return {"configurable": {"thread_id": self.name, "checkpoint_ns": "", **checkpoint}}
+
+
+def assert_compacts(database: str | Path) -> None:
+    with closing(SqlSaver(database, CIPHER)) as saver:
+        chat = CompactedThread(saver)
+        first = chat.turn("a", None)
+        second = chat.turn("b", first)
+        third = chat.turn("c", second)
+        assert len([*saver.list({"configurable": {"thread_id": chat.name}})]) == 3
+
+        edited = chat.turn("B", first)
+        fourth = chat.turn("d", edited)
+        # A worker that was given up during the second turn wakes up.
+        saver.compact(second, first)
+
+        assert [chat.texts_at(row) for row in (first, second, third, edited, fourth)] == ["a", "ab", "abc", "aB", "aBd"]
+
+
+def test_compaction_keeps_the_checkpoint_of_each_turn_on_any_branch(tmp_path: Path) -> None:
+    assert_compacts(tmp_path / "threads.db")
+
+
+def test_a_delta_can_not_be_given_another_base(tmp_path: Path) -> None:
+    with closing(SqlSaver(tmp_path / "threads.db", CIPHER)) as saver:
+        chat = CompactedThread(saver)
+        first = chat.turn("a", None)
+        third = chat.turn("c", chat.turn("b", first))
+        with closing(sqlite3.connect(tmp_path / "threads.db")) as intruder, intruder:
+            intruder.execute("UPDATE thread_checkpoints SET base = ? WHERE base IS NOT NULL", [third.checkpoint_id])
+
+        with pytest.raises(Undecodable, match="was changed"):
+            chat.texts_at(first)
 
 
 def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None:

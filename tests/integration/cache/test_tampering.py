@@ -161,7 +161,7 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
 async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis) -> None:
     async def read_all(connection: Connection, tenant: str) -> list[bool]:
         cache = ContextCache(connection, tenant=tenant)
-        snapshot = Snapshot(tenant=tenant, session="s1", version=1, kind="null", data="")
+        snapshot = Snapshot(tenant=tenant, session="s1", version=1, data="")
         events = await Feed(connection, tenant=tenant).read("s1")
         values = [await cache.latest("s1"), await cache.facts("s1"), await cache.snapshot("s1", snapshot.digest)]
         return [*(value is not None for value in values), isinstance(events, tuple) and bool(events)]
@@ -171,7 +171,7 @@ async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis)
             cache = ContextCache(connection, tenant=tenant)
             await cache.put(context(tenant=tenant).ref, context(tenant=tenant))
             await cache.put_facts(Facts(tenant=tenant, session="s1", version=1, facts=()))
-            await cache.put_snapshot(Snapshot(tenant=tenant, session="s1", version=1, kind="null", data=""))
+            await cache.put_snapshot(Snapshot(tenant=tenant, session="s1", version=1, data=""))
             await Feed(connection, tenant=tenant).append("s1", "text", {"text": tenant})
         keys = cast("list[bytes]", await raw.keys())
         dumps: dict[bytes, Any] = {key: await raw.dump(key) for key in keys}

@@ -266,8 +266,6 @@ async def test_undo_takes_back_the_last_order_after_a_preview(
 ) -> None:
     ran = await commands.run("chat", "--yes", "-m", ORDER, "-m", "/undo")
 
-    assert "send_confirmation" in ran.out.partition("can't be undone")[0]
-    assert "1 saga undone as far as possible; 1 irreversible step in effect. Money returned:" in " ".join(
-        ran.out.split()
-    )
+    assert "Send confirmation: can't be undone" in ran.out
+    assert "Your order is undone, except for what can't be: Send confirmation. You get" in ran.out
     assert {effect.provider for effect in await embedded_world.active_effects()} == {"mail"}

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import shlex
 import sys
 import uuid
 from contextlib import AsyncExitStack
@@ -19,7 +20,7 @@ from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal
-from countermand.cli.options.graphs import GraphChoice, Responder, TeamChoice, choose_responder
+from countermand.cli.options.graphs import Configurable, GraphChoice, Responder, TeamChoice, choose_responder
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -52,6 +53,7 @@ def chat(
     model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a toolset.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
+    configurable: Configurable = (),
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
@@ -62,7 +64,7 @@ def chat(
     if dry_run and session is not None:
         raise CommandError("--dry-run plans each message by itself, outside any session: omit --session", USAGE)
     # Serving a graph also continues its stalled work, with real effects. A dry run must not do that.
-    responder = choose_responder(graph, team, private=dry_run)
+    responder = choose_responder(graph, team, private=dry_run).configured(configurable)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = responder.choose_model(model) if model or session is None else None
 
@@ -90,18 +92,20 @@ def chat(
                 terminal.attach(file)
             if message:
                 return terminal.say_all(message)
-            return terminal.converse(_options_to_repeat(graph, team))
+            return terminal.converse(_options_to_repeat(graph, team, configurable))
         finally:
             run_in(runner, stack.aclose())
 
 
-def _options_to_repeat(graph: str | None, team: str | None) -> str:
+def _options_to_repeat(graph: str | None, team: str | None, configurable: tuple[str, ...]) -> str:
     """Return the options that a later command needs in order to continue this session, each after a space."""
     options = ""
     if graph:
         options += f" --graph {graph}"
     if team:
         options += f" --team {team}"
+    for assignment in configurable:
+        options += f" --configurable {shlex.quote(assignment)}"
     return options
 
 
@@ -134,7 +138,7 @@ async def _connect(
         if began.graph.authority != graph.authority:
             raise CommandError(
                 f"session {session!r} continues only with the graph {began.graph.name} and its policy: use the "
-                "--graph or --team that it began with, or choose another --session",
+                "--graph, --team and --configurable that it began with, or choose another --session",
                 USAGE,
             )
         if model not in {None, began.model}:

@@ -1,10 +1,10 @@
 """What a chat shows of its saga: running steps, requests for approval, and the plan of a dry run."""
 
 from collections.abc import Iterable
-from textwrap import indent
 from typing import Self
 
 from markdown_it import MarkdownIt
+from pydantic import JsonValue
 from rich.console import Console, Group
 from rich.live import Live
 from rich.markdown import Markdown
@@ -17,8 +17,11 @@ from countermand.agents.chat.turn_messages import TurnResult
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.conflicts import in_words
-from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.policy import in_major_units
+from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport, SagaState
+from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.model.wording import as_time, as_title
+from countermand.saga.revocation.preview import Prospect, SagaPreview
 
 _OUTCOMES = {
     None: ("running …", "yellow"),
@@ -140,7 +143,7 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     describe(console, request)
     if _is_question(request):
         # The answer is sent as the decision's reason, which may be no longer than this.
-        answer = _read("Answer (text or JSON; nothing stops the turn): ")[:1000]
+        answer = _read("Your answer (leave it empty to stop): ")[:1000]
         return bool(answer), answer
     is_granted = _read("Approve? [y/N] ").lower() in {"y", "yes"}
     return is_granted, ""
@@ -164,40 +167,114 @@ def _read(prompt: str) -> str:
 
 
 def describe(console: Console, request: ApprovalRequest) -> None:
-    """Show the call that waits for approval."""
-    who = request.agent or "The plan"
+    """Show what waits for the user's decision. ``approvals list`` has the details for operators."""
     if _is_question(request):
-        console.print(f"{who} asks: {one_line(str(request.args.get('question')))}", style="bold", markup=False)
+        _describe_question(console, request.args.get("question"))
     else:
-        _describe_call(console, who, request)
+        _describe_call(console, request)
 
     # Each origin says where an untrusted value in the arguments has come from.
     for origin in request.origins:
         console.print(f"  {one_line(origin)}", style="yellow", markup=False, soft_wrap=True)
     if request.requester:
-        console.print(f"  requested by {request.requester}: another person must approve it")
-    console.print(f"  rule: {request.rule}, expires {request.expires.isoformat(timespec='seconds')}")
+        console.print(f"Requested by {request.requester}, so another person must approve it.")
+    console.print(f"This waits for an answer until {as_time(request.expires)}.", style="dim")
 
 
-def _describe_call(console: Console, who: str, request: ApprovalRequest) -> None:
+def _describe_question(console: Console, question: JsonValue) -> None:
+    if isinstance(question, dict):
+        console.print("The agent asks:", style="bold")
+        _print_fields(console, question)
+    else:
+        console.print(f"The agent asks: {one_line(str(question))}", style="bold", markup=False, soft_wrap=True)
+
+
+def _describe_call(console: Console, request: ApprovalRequest) -> None:
     """Show a tool call with its arguments, the values that it would change, its cost and its undo."""
-    # An argument with several lines, such as a script, gets a block of its own: the user must be able to read it.
-    blocks = {name: value for name, value in request.args.items() if isinstance(value, str) and "\n" in value}
-    inline = [f"{name}={one_line(str(value))}" for name, value in request.args.items() if name not in blocks]
-    console.print(f"{who} wants to call {request.tool}({', '.join(inline)})", style="bold")
-    for name, text in blocks.items():
-        console.print(f"  {name}:")
-        console.print(indent(text, "    "), markup=False, soft_wrap=True)
-
+    console.print(f"Approval needed: {one_line(as_title(request.tool))}", style="bold")
+    _print_fields(console, request.args)
     if request.current:
-        console.print(f"  now: {one_line(in_words(request.current))}")
-    console.print(f"  cost: {request.cost or 'unknown'}")
-    console.print(f"  undo: {one_line(request.undo)}")
+        console.print("The current values are:")
+        _print_fields(console, request.current)
+    if request.cost:
+        console.print(f"It costs {request.cost}.")
+    console.print(f"Undo: {one_line(request.undo)}", soft_wrap=True)
+
+
+def _print_fields(console: Console, fields: JsonObject) -> None:
+    for name, value in fields.items():
+        for line in _field_lines(as_title(name), value):
+            console.print(f"  {line}", markup=False, soft_wrap=True)
+
+
+def _field_lines(label: str, value: JsonValue) -> list[str]:
+    """Write a value without JSON's punctuation, and leave nothing out. Its parts are indented below its label."""
+    match value:
+        case dict() if value:
+            parts = [line for name, item in value.items() for line in _field_lines(as_title(name), item)]
+        case list() if value:
+            parts = [line for number, item in enumerate(value, start=1) for line in _field_lines(str(number), item)]
+        case str() if "\n" in value:
+            # A text with several lines, such as a script, must be readable.
+            parts = visible(value).split("\n")
+        case bool():
+            return [one_line(f"{label}: {'yes' if value else 'no'}")]
+        case None | "" | [] | {}:
+            return [one_line(f"{label}: (none)")]
+        case _:
+            return [one_line(f"{label}: {value}")]
+    return [one_line(f"{label}:"), *(f"  {part}" for part in parts)]
 
 
 def how_to_grant(request: ApprovalRequest) -> str:
     """The command that grants the approval from another terminal."""
     return f"countermand approvals grant {request.id}"
+
+
+# ``/undo``: the revocation of one order, for its customer. ``saga revoke`` shows operators the calls and their values.
+
+
+def show_undo_preview(console: Console, order: SagaPreview) -> None:
+    """Say what taking an order back would do."""
+    console.print(one_line(f"Your last order: {order.summary}"), style="bold", soft_wrap=True)
+    for step in order.deciding_steps:
+        console.print(f"  {one_line(step.for_customer)}", soft_wrap=True)
+    if order.prospect is not Prospect.UNDO:
+        console.print("This order can't be undone here, so nothing was changed.")
+        _refer_to_operator(console, f"countermand saga revoke {order.id} --dry-run")
+    elif money := _money_of(order):
+        console.print(f"You get {money} back.")
+
+
+def show_undo_result(console: Console, order: SagaPreview) -> None:
+    """Say what taking an order back has done."""
+    if order.state not in {SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
+        console.print("Your order was not undone." if order.state is None else "Your order is not fully undone yet.")
+        _refer_to_operator(console, f"countermand saga show {order.id}")
+        return
+    kept = [step.title for step in order.steps if step.prospect is Prospect.IRREVERSIBLE]
+    if order.state is SagaState.COMPENSATED:
+        outcome = "Your order is undone."
+    elif kept:
+        outcome = f"Your order is undone, except for what can't be: {', '.join(kept)}."
+    else:
+        outcome = "Your order is partly undone."
+    money = _money_of(order)
+    console.print(one_line(f"{outcome} You get {money} back." if money else outcome), soft_wrap=True)
+
+
+def ask_to_undo_order(console: Console) -> bool:
+    """Ask whether to take the order back. Anything but yes means no."""
+    console.print("Undo this order? [y/N] ", end="")
+    return _read("").lower() in {"y", "yes"}
+
+
+def _money_of(order: SagaPreview) -> str:
+    return " and ".join(in_major_units(amount, currency) for currency, amount in sorted(order.money.items()) if amount)
+
+
+def _refer_to_operator(console: Console, command: str) -> None:
+    console.print(f"An operator can see why: {command}", style="dim", soft_wrap=True)
 
 
 # ``countermand chat --dry-run``: show the steps that the agents would take, with prices and undos.

@@ -11,7 +11,7 @@ second Ctrl-C exits, and the rollback then continues without this command.
 import asyncio
 import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing, suppress
 from itertools import count
 from pathlib import Path
@@ -34,12 +34,15 @@ from countermand.cli.commands.chat.display import (
     NOTHING_DONE,
     LiveSteps,
     ask,
+    ask_to_undo_order,
     describe,
     how_to_grant,
     show_answer,
     show_plan,
+    show_undo_preview,
+    show_undo_result,
 )
-from countermand.cli.commands.revoke import ask_to_undo, run_job, show_revocation
+from countermand.cli.commands.revoke import run_job
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
@@ -77,6 +80,7 @@ from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.revocation.client import Revocation, preview_revoke, stop_revoke
+from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import Selection
 from countermand.settings import Settings
 
@@ -238,15 +242,17 @@ class Terminal:
         selection = Selection(thread=self._talk.session, tenant=self._talk.tenant, last=True)
         try:
             found = run_in(self._runner, preview_revoke(client, selection, actor=actor))
-            self._show_revocation(found)
+            self._show_revocation(found, show_undo_preview)
             if not found.to_undo:
                 return NO_EFFECT
             if found.four_eyes:
                 # The policy requires that another person confirms, so the job stays open for that person.
-                self._console.print(f"They can run: countermand saga revoke --job {found.id}", soft_wrap=True)
+                self._console.print(
+                    f"Another person has to confirm this: countermand saga revoke --job {found.id}", soft_wrap=True
+                )
                 return NO_EFFECT
 
-            is_confirmed = not self._dry_run and (self._yes or ask_to_undo(found))
+            is_confirmed = not self._dry_run and (self._yes or ask_to_undo_order(self._console))
             if not is_confirmed:
                 # Discard the preview, whose job would otherwise keep waiting for a confirmation.
                 run_in(self._runner, stop_revoke(client, found.id))
@@ -254,14 +260,16 @@ class Terminal:
             found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="taken back with /undo"))
         except CountermandError as error:
             return self._fail(str(error))
-        self._show_revocation(found)
+        self._show_revocation(found, show_undo_result)
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
 
-    def _show_revocation(self, found: Revocation) -> None:
+    def _show_revocation(self, found: Revocation, show: Callable[[Console, SagaPreview], None]) -> None:
         if self._as_json:
             print_json({"revocation": found.model_dump(mode="json")})
+        elif found.sagas:
+            show(stdout(), found.sagas[0])
         else:
-            run_in(self._runner, show_revocation(self._talk.client, found, stdout()))
+            stdout().print("This conversation has no order to undo.")
 
     def _turn(self, text: str) -> int:
         """Send a message with the waiting attachments, show the turn, and return its exit code."""
@@ -323,7 +331,7 @@ class Terminal:
         for verdict in verdicts:
             if verdict.verdict == "refused":
                 reason = verdict.reason.removeprefix("not run: ")
-                self._console.print(f"{verdict.tool} was refused: {one_line(reason)}", style="yellow", soft_wrap=True)
+                self._console.print(one_line(f"{verdict.tool} was refused: {reason}"), style="yellow", soft_wrap=True)
 
     def _show_cause(self, result: TurnResult) -> None:
         """Show why a turn did not commit, if its answer does not say it. Whoever runs a command is an operator."""
@@ -436,7 +444,7 @@ class Terminal:
             print_json({"approval": request.model_dump(mode="json")})
             return
         describe(self._console, request)
-        self._console.print(f"  to approve: {how_to_grant(request)}", soft_wrap=True)
+        self._console.print(f"To approve it: {how_to_grant(request)}", soft_wrap=True)
 
     async def _decide(self, request: ApprovalRequest, *, granted: bool, reason: str) -> None:
         """Send the user's decision. If the call can't be decided any more, say so: the turn is still to be watched."""

@@ -53,8 +53,9 @@ from countermand.cli.options.graphs import (
     TeamChoice,
     choose_responder,
     default_graph,
+    parse_assignments,
 )
-from countermand.cli.options.sagas import checked_id, local_user, temporal_client
+from countermand.cli.options.sagas import checked_id, local_user, reading_client, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
     OPEN,
@@ -146,19 +147,9 @@ class LineOptions:
         """The templates of all but the prompt. Raises ``CommandError`` for a value without its key."""
         return LineTemplates(
             user=self.user,
-            configurable=_by_key("--configurable", self.configurable),
-            context=_by_key("--context", self.context),
+            configurable=parse_assignments("--configurable", self.configurable),
+            context=parse_assignments("--context", self.context),
         )
-
-
-def _by_key(option: str, assignments: Sequence[str]) -> dict[str, str]:
-    templates: dict[str, str] = {}
-    for assignment in assignments:
-        key, is_assignment, template = assignment.partition("=")
-        if not is_assignment or key in templates:
-            raise CommandError(f"{option} {assignment!r}: give each key once, as in 'region={{region}}'", USAGE)
-        templates[key] = template
-    return templates
 
 
 @swarm.command
@@ -307,7 +298,7 @@ async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
 
     Example: countermand swarm status orders-1a2b3c4d
     """
-    async with temporal_client() as client:
+    async with reading_client() as (client, _):
         now = await _print_status(client, batch, as_json=json_output)
     return _exit_code(now.states, unfinished=now.lines - now.ended)
 
@@ -318,7 +309,7 @@ async def pause(batch: BatchId, /, *, json_output: Json = False) -> int:
 
     Example: countermand swarm pause orders-1a2b3c4d
     """
-    async with temporal_client() as client:
+    async with reading_client() as (client, _):
         await swarms.pause(client, batch)
         await _print_status(client, batch, as_json=json_output)
     return COMMITTED
@@ -369,7 +360,7 @@ async def report(
 
     Example: countermand swarm report orders-1a2b3c4d --format html --output orders.html
     """
-    async with temporal_client() as client:
+    async with reading_client() as (client, _):
         batch_report = await read_report(client, batch)
 
     match form:

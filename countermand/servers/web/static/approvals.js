@@ -57,8 +57,27 @@ function purchase(request, subjects) {
   ];
 }
 
+/** Whether a request stands for a graph's own interrupt, and not for a tool call. */
+function isQuestion({ tool, rule }) {
+  return tool === "interrupt" && rule === "interrupt";
+}
+
+function question(asked) {
+  const hasFields = asked !== null && typeof asked === "object";
+  return hasFields ? [h("p", null, "The agent asks:"), fields(asked)] : h("p", null, `The agent asks: ${asked}`);
+}
+
+/** Operators see the names of the agent and the tool. */
+function introduction({ agent, tool, cost }) {
+  const price = cost && [" for ", h("strong", null, money(cost))];
+  if (!may("inspect")) return h("p", null, h("strong", null, title(tool)), price, " needs an approval.");
+  const caller = agent ? ["The agent ", h("strong", null, agent)] : "The plan";
+  return h("p", null, caller, " wants to call ", h("code", null, tool), price, ".");
+}
+
 /** A call, what it is about, and the buttons to decide. */
 export function approvalForm(request, subjects) {
+  const label = isQuestion(request) ? "Answer" : "Reason";
   const decide = async (event, granted) => {
     const form = event.target.closest("form");
     const buttons = [...form.querySelectorAll("button")];
@@ -70,30 +89,23 @@ export function approvalForm(request, subjects) {
   return h(
     "form",
     { class: "approval", "data-key": `approve-${request.id}`, onsubmit: (event) => event.preventDefault() },
-    h(
-      "p",
-      null,
-      request.agent ? ["The agent ", h("strong", null, request.agent)] : "The plan",
-      [" wants to call ", h("code", null, request.tool)],
-      request.cost && [" for ", h("strong", null, money(request.cost))],
-      ".",
-    ),
-    purchase(request, subjects),
+    isQuestion(request) ? question(request.args.question) : [introduction(request), purchase(request, subjects)],
     request.current && [h("h3", null, "Current values"), fields(request.current)],
     request.origins.map((origin) => h("p", null, h("strong", null, "Check: "), `${origin}.`)),
     h(
       "p",
       { class: "soft" },
-      `Undo: ${request.undo}`,
-      h("br"),
-      `Rule: ${request.rule}. Expires ${moment(request.expires)}.`,
+      !isQuestion(request) && [`Undo: ${request.undo}`, h("br")],
+      may("inspect") && `Rule: ${request.rule}. `,
+      `This waits for an answer until ${moment(request.expires)}.`,
     ),
+    !may("approve") && h("p", null, "A member of our staff has to approve this."),
     request.requester && h("p", null, `Requested by ${request.requester}: another person must approve it.`),
     may("approve") &&
       h(
         "div",
         { class: "decide" },
-        h("input", { name: "reason", "aria-label": "Reason", placeholder: "Reason (optional)", maxlength: 1000 }),
+        h("input", { name: "reason", "aria-label": label, placeholder: `${label} (optional)`, maxlength: 1000 }),
         h("button", { type: "button", onclick: (event) => decide(event, false) }, "Refuse"),
         request.requester !== app.me.name &&
           h("button", { type: "button", class: "main", onclick: (event) => decide(event, true) }, "Approve"),

@@ -1,6 +1,6 @@
 // Editing a message, or having it answered again: first what that will undo, and afterwards what has remained.
 
-import { act, app, newId } from "./app.js";
+import { act, app, may, newId } from "./app.js";
 import { h, icon } from "./dom.js";
 import { sagaLink, title } from "./words.js";
 
@@ -91,6 +91,6 @@ function line(effect) {
     null,
     h("a", { href: sagaLink(effect.saga) }, title(effect.tool)),
     h("small", null, effect.undo),
-    h("code", null, effect.args),
+    may("inspect") && h("code", null, effect.args),
   );
 }

@@ -1,7 +1,7 @@
 // Taking back committed orders: the preview, its confirmation, the job's progress and its report.
 
 import { get } from "./api.js";
-import { act, app, go } from "./app.js";
+import { act, app, go, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
 import { STATES, count, sagaLink, title } from "./words.js";
@@ -73,7 +73,7 @@ export const revocation = {
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Orders")),
       h("h1", null, HEADINGS[found.phase]),
-      h("p", { class: "lead" }, `Orders with ${found.chosen.replace(/-[0-9a-f]{24}\b/, "")}.`),
+      may("inspect") && h("p", { class: "lead" }, `Orders with ${found.chosen.replace(/-[0-9a-f]{24}\b/, "")}.`),
       found.confirmation && progress(total(found.done), all),
       h("div", { role: "status", "data-key": "totals" }, figures(found)),
       controls(job, found),
@@ -164,6 +164,7 @@ function card(saga) {
 }
 
 function stepLine({ call, prospect, note, values }, outcome) {
+  const shownProspect = prospect === "unchecked" && !may("inspect") ? "undo" : prospect;
   const json = (value) => JSON.stringify(value ?? null);
   const change = ({ name, old, ours, current }) =>
     prospect === "conflict"
@@ -174,8 +175,10 @@ function stepLine({ call, prospect, note, values }, outcome) {
     null,
     h("strong", null, title(call.split("(")[0])),
     " ",
-    prospect !== outcome && badgeOf(prospect),
-    note && h("small", null, note),
-    values.length ? values.map((value) => h("code", null, change(value))) : h("code", null, call),
+    shownProspect !== outcome && badgeOf(shownProspect),
+    may("inspect") && [
+      note && h("small", null, note),
+      values.length ? values.map((value) => h("code", null, change(value))) : h("code", null, call),
+    ],
   );
 }

@@ -1,4 +1,4 @@
-"""Unrelated messages during an order change nothing; messages about the order are applied."""
+"""Unrelated messages during an order place nothing; messages about the order are applied."""
 
 from collections.abc import Mapping, Sequence
 
@@ -57,7 +57,12 @@ def test_unrelated_messages_have_no_effect_in_any_state(state: str, confirmed: b
     taken: dict[str, object] = {}
     for text in OFF_TOPIC:
         desk, reply = respond(customer, HumanMessage(text))
-        if reply.calls or not reply.text or order_of(desk) != order_of(plain):
+        if not reply.calls and reply.text and order_of(desk) == order_of(plain):
+            continue
+        # A message that looks like an answer may be taken up. The customer then sees its details, and has to say yes.
+        is_shown = [name for name, _ in reply.calls] == ["quote_order"] or not reply.calls
+        looks_like_answer = len(desk.details.values) > 1 or (state == "incomplete" and "plan" in desk.details.values)
+        if not (is_shown and looks_like_answer and desk.skipped):
             taken[text] = (reply, order_of(desk))
 
     assert len(OFF_TOPIC) == len(set(OFF_TOPIC)) >= 200
@@ -126,19 +131,30 @@ def test_a_confirmation_in_advance_covers_only_a_quote_for_the_same_message() ->
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "missing"),
     [
-        ("medium in eu-west for ada@example.com at nodots", "'nodots'"),
-        ("medium in eu-west at ada.example.dev, my e-mail is not-an-email", "'not-an-email'"),
-        ("a medium environment in weast-eu for ada@example.com at ada.example.dev", "'weast-eu'"),
-        ("a medium environment in region mars-north for ada@example.com at ada.example.dev", "'mars-north'"),
+        ("medium in eu-west for ada@example.com at nodots", "the host name"),
+        ("medium in eu-west at ada.example.dev, my e-mail is not-an-email", "your e-mail address"),
+        ("a medium environment in weast-eu for ada@example.com at ada.example.dev", "a region"),
+        ("a medium environment in region mars-north for ada@example.com at ada.example.dev", "a region"),
     ],
 )
-def test_an_incomplete_order_with_unknown_words_is_ignored_and_the_words_are_reported(text: str, words: str) -> None:
+def test_known_details_are_taken_from_among_unknown_words_and_the_rest_is_asked_for(text: str, missing: str) -> None:
     turn = StubCustomer(confirmed=True).say(text)
 
     assert turn.calls == []
-    assert f"I didn't understand {words}, so I ignored your message" in turn.text
+    assert "plan medium" in turn.text.partition(f"I still need {missing}")[0]
+    assert f"I still need {missing}" in turn.text
+
+
+def test_an_answer_in_the_customers_own_words_completes_the_order_which_then_needs_a_yes() -> None:
+    customer = StubCustomer(confirmed=True)
+    customer.say("a small one in eu-west")
+
+    turn = customer.say("ada@example.com, and the domain is shop.example.com")
+
+    assert (turn.tools, turn.quoted[0].hostname) == ([["quote_order"]], "shop.example.com")
+    assert "Placed:" in customer.say("yes").text
 
 
 @pytest.mark.parametrize("how", ["pay with", "and charge my credit card", "card number:", ""])
@@ -158,7 +174,7 @@ def test_a_complete_order_among_unknown_words_is_quoted_and_never_confirmed_in_a
     turn = customer.say(text)
 
     assert (turn.tools, turn.quoted) == ([["quote_order"]], [QuoteOrder.model_validate(SAID)])
-    assert "I didn't understand" in turn.text
+    assert "please check" in turn.text
     assert "Placed:" in customer.say("yes").text
 
 

@@ -120,15 +120,13 @@ class Desk:
         self.accepts_quote = self.quote is not None and confirms(self.details.remainder)
 
     def _is_about_order(self) -> bool:
-        """Whether the message is only about an order, has a complete one, or is the number that the desk asked for."""
-        if (
-            (self.details.unknown_words and not self.details.values.keys() >= REQUIRED)
-            or forbids_ordering(self.text)
-            or asks_for_dns(self.text)
-            or asks_for_mail(self.text)
-            or requests_in(self.text)
-        ):
+        """Whether the message has details of an order, or is the number that the desk asked for."""
+        if forbids_ordering(self.text) or asks_for_dns(self.text) or asks_for_mail(self.text) or requests_in(self.text):
             return False
+        if self.details.unknown_words:
+            # One detail may be there by chance, as in "a large pizza", unless the desk has asked for it.
+            given = self.details.values.keys() & REQUIRED
+            return len(given) > 1 or (self.draft is not None and not given <= self.draft.values().keys())
         asked = self.draft is not None and bool(self.draft.unclear)
         return bool(self.details) or (asked and bare_number(self.details.remainder) is not None)
 

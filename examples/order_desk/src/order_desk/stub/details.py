@@ -39,7 +39,7 @@ class Details:
         uncounted: Counts mentioned in the plural without a number.
         undecided: Counts given only as more, fewer, or one of two numbers.
         names_product: Whether the message names something that the desk sells.
-        unknown_words: Words outside the desk's vocabulary. With any, only a complete order is taken up.
+        unknown_words: Words outside the desk's vocabulary. With any, an order is never confirmed in advance.
         remainder: The message without the recognized details.
     """
 

@@ -136,15 +136,7 @@ def _answer(desk: Desk) -> str:
             if desk.outcome
             else "You have not placed an order with this stub model."
         )
-    if question:
-        return _ANSWERS[question]
-    if desk.details and desk.details.unknown_words:
-        return f"{_INTRODUCTION} {_not_understood(desk)}, so I ignored your message."
-    return _INTRODUCTION
-
-
-def _not_understood(desk: Desk) -> str:
-    return f"I didn't understand {', '.join(map(repr, desk.details.unknown_words[:3]))}"
+    return _ANSWERS[question] if question else _INTRODUCTION
 
 
 def _ask_which(conflicting: Mapping[str, tuple[Value, ...]]) -> str:
@@ -175,9 +167,15 @@ def quote(desk: Desk) -> Reply:
     if problems := draft.problems():
         return Reply("Sorry, I can't place this order: " + "; ".join(problems.values()))
     if missing := draft.missing():
-        opening = _ANSWERS["prices"] + " For a quote," if question_in(desk.text) == "prices" else "Sure!"
+        opening = _ANSWERS["prices"] + " For a quote," if question_in(desk.text) == "prices" else _noted(desk)
         return Reply(f"{opening} I still need {_joined(missing)}.")
     return _call(desk, "quote_order", draft.order().model_dump(mode="json"))
+
+
+def _noted(desk: Desk) -> str:
+    """Repeat the details that were taken from the last message, so that the customer can correct them."""
+    taken = [f"{name.replace('_', ' ')} {value}" for name, value in desk.details.values.items() if name != "card"]
+    return f"Noted: {_joined(taken)}." if taken else "Sure!"
 
 
 def _continue(desk: Desk) -> Reply:
@@ -195,7 +193,11 @@ def _continue(desk: Desk) -> Reply:
     in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
     if desk.accepts_quote or in_advance or has_effects(desk):
         return _place(desk, desk.quote)
-    skipped = f"{_not_understood(desk)}, so please check this quote.\n" if desk.details.unknown_words else ""
+    skipped = (
+        "I took only the order's details from your message, so please check them.\n"
+        if desk.details.unknown_words
+        else ""
+    )
     return Reply(skipped + (_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
 
 
