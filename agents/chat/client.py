@@ -75,6 +75,9 @@ POLL_INTERVAL = timedelta(milliseconds=100)
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
+_STARTS_WITHIN = 0.15
+"""Seconds after which a turn that has not started may be queued, or its session may have ended."""
+
 _REASON = "its message was edited or answered again"
 """The reason, for the audit log, with which an edit undoes a saga."""
 
@@ -369,16 +372,20 @@ class Chat:
                     raise
                 if ticket.state is TurnState.ENDED:
                     raise TurnLost(f"{ticket.saga_id} has ended, but its answer is no longer stored") from error
-                # The workflow of a queued turn does not exist yet.
-                session = await self.client.get_workflow_handle(self.session).describe()
-                if session.close_time is not None:
+                # The turn's workflow does not exist yet. Usually it is just being started.
+                pause = next(pauses)
+                if pause > _STARTS_WITHIN and await self._is_closed():
                     raise TurnLost(f"session {self.session!r} ended before turn {ticket.turn} was started") from error
-                await asyncio.sleep(next(pauses))
+                await asyncio.sleep(pause)
             except WorkflowFailureError as error:
                 why = as_one_line(str(error.cause))
                 # ``STOPPED`` is the reason with which the restore of a backup terminates a saga.
                 outcome = "a person has to resolve it" if why == STOPPED else "recovery undoes it"
                 raise TurnLost(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
+
+    async def _is_closed(self) -> bool:
+        session = await self.client.get_workflow_handle(self.session).describe()
+        return session.close_time is not None
 
     async def cancel(self, ticket: TurnTicket, reason: str) -> None:
         """Cancel the turn's saga as soon as it has started; does nothing if it has ended."""

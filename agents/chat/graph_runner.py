@@ -57,6 +57,7 @@ from countermand.agents.chat.interrupts import resumption, waits_at_breakpoint, 
 from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
 from countermand.agents.chat.turn import MODEL_OUTAGE, GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.agents.chat.turn_messages import ThreadState
+from countermand.agents.graphs.releases import ask_for_changed_tools, check_tools
 from countermand.agents.graphs.wrap import Wrapping, wrapping_of
 from countermand.agents.messages import from_json, provider_messages
 from countermand.agents.models.failures import ModelUnavailable
@@ -351,6 +352,7 @@ class _Run:
         is_first_run_of_saga = given.client <= 1
         if not is_first_run_of_saga:
             await self._load_progress()
+        self._check_tools()
 
         error = await self._stream(graph_input)
         await asyncio.to_thread(self._served.flush_checkpoints)
@@ -376,6 +378,20 @@ class _Run:
         if self._given.has_waited or self._given.has_committed:
             return False
         return self._served.continues and self._runner.has_breakpoints
+
+    def _check_tools(self) -> None:
+        """Apply ``wrap``'s rules for a release that has changed the tools of the conversation's earlier calls.
+
+        Raises:
+            IncompatibleRelease: An open saga has called a tool that this code lacks. The turn then waits.
+        """
+        transaction = self._transaction
+        transaction.graph_tools.use(self._graph)
+        if not self._served.continues:
+            # ``Run`` checks a run that continues, together with its nodes.
+            check_tools(transaction.memo, transaction.graph_tools)
+        transaction.remains.tools.update(map(name_index.current_name, self._turn.remaining_tools))
+        ask_for_changed_tools(transaction.remains, transaction.memo, transaction.graph_tools)
 
     async def _load_progress(self) -> None:
         """Load what earlier runs have stored in the saga, so that their calls are not made again."""

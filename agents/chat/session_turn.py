@@ -217,14 +217,13 @@ class _Carried(Frozen):
         said: How many messages the conversation has had, with those that were dropped.
         thread: The graph's checkpoint at the end of the last committed turn.
         seen: What the policy remembers.
-        asked_tools: The tools with an effect that an edit could not undo. A model may repeat such a call with other
-            arguments, so every call of the tool needs an approval.
+        remaining_tools: The tools with an effect that an edit could not undo.
     """
 
     said: int = 0
     thread: ThreadState = ThreadState()
     seen: SessionState = Field(default_factory=SessionState)
-    asked_tools: tuple[str, ...] = ()
+    remaining_tools: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -305,7 +304,7 @@ class ContextActivities:
         continued = {
             # ``model_copy`` skips the validator that masks secrets.
             "text": masked(text),
-            "graph": _requiring_approval(request.graph, carried.asked_tools),
+            "remaining_tools": carried.remaining_tools,
             "context": context,
             "said": carried.said,
             "thread": carried.thread,
@@ -365,11 +364,11 @@ class ContextActivities:
         # Notices of late rollbacks are kept, because they may be about the sagas of messages before the edited one.
         added_since = from_json([message for message in now.messages if message not in before.messages])
         late_notices = [message for message in added_since if is_notice(message, Notice.SETTLEMENT)]
-        asked_tools = {*now.carried.asked_tools, *(effect.tool for effect in edit.withdrawn.remains)}
+        remaining_tools = {*now.carried.remaining_tools, *(effect.tool for effect in edit.withdrawn.remains)}
         notices = edit_notices(edit.withdrawn, late_notices)
         # The messages go back, but the versions of a conversation keep rising.
         rewound = replace(before, version=now.version, stored=now.stored)
-        return rewound.adding(notices, seen=now.carried.seen, asked_tools=tuple(sorted(asked_tools)))
+        return rewound.adding(notices, seen=now.carried.seen, remaining_tools=tuple(sorted(remaining_tools)))
 
 
 async def _text_of(message: Say) -> str | None:
@@ -377,10 +376,3 @@ async def _text_of(message: Say) -> str | None:
     if message.stored is None:
         return message.text
     return await if_found(read_start_input(activity.client(), message.stored.workflow_id, str))
-
-
-def _requiring_approval(graph: ServedGraph, tools: Sequence[str]) -> ServedGraph:
-    """Return the graph with a policy under which every call of these tools needs an approval."""
-    approvals = graph.policy.approvals | dict.fromkeys(tools, "always")
-    policy = graph.policy.model_copy(update={"approvals": approvals})
-    return graph.model_copy(update={"policy": policy})

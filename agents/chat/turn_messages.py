@@ -93,6 +93,7 @@ class TurnInput(Frozen):
         said: How many messages the conversation has had, including those that were dropped.
         relay: Set with ``keep_open``, where the turn and its saga are two workflows.
         withdrawn: If the message is an edit, the turns that it replaces.
+        remaining_tools: The tools with an effect that an edit could not undo. Another call of one needs an approval.
         refusal: Why the turn can't be answered; empty if it can.
     """
 
@@ -114,6 +115,7 @@ class TurnInput(Frozen):
     options: SagaOptions = SagaOptions()
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
     withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
+    remaining_tools: tuple[str, ...] = Field(default=(), exclude_if=not_)
     refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
 
 

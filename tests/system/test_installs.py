@@ -3,6 +3,7 @@
 These tests resolve against the package index, so a new release of another package can fail them. That is their purpose.
 """
 
+import re
 import sys
 from collections.abc import Generator
 from importlib.metadata import requires, version
@@ -114,6 +115,20 @@ def test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks(environ
         *traceback, message = ran.stderr.splitlines()
         assert package in message.rpartition("pip install")[2], ran.stderr
         assert (ran.returncode, bool(traceback)) == (1, arguments[0] == "-c"), ran.stderr
+
+
+def test_the_web_pages_tests_pass_with_the_oldest_versions_of_its_extra(environment: Environment) -> None:
+    extra = [line.partition(";")[0] for line in requires("countermand") or () if "extra == 'web'" in line]
+    floors = [re.sub(r"[<>].*", "", line) + "==" + re.findall(r">=([\d.]+)", line)[0] for line in extra]
+    tools = [name for name in TEST_TOOLS if not any(floor.startswith(name) for floor in floors)]
+    environment.install(*floors, *tools, "ag-ui-validate", "--editable", ROOT)
+    environment.install("--no-deps", "--editable", ROOT / "examples" / "order_desk")
+    tests = ROOT / "tests" / "integration" / "servers" / "web"
+    chosen = [tests / name for name in ("test_access.py", "test_open_orders.py")]
+
+    ran = environment.python("-m", "pytest", "-q", "-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", *chosen)
+
+    assert ran.returncode == 0, ran.stdout[-10_000:] + ran.stderr
 
 
 TEST_TOOLS = """

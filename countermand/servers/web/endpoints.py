@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BaseModel, Field, JsonValue, TypeAdapter
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
+from starlette.types import Message
 from typing_extensions import override
 
 from countermand.saga.model.types import ID_PATTERN, Frozen
@@ -33,6 +34,12 @@ class NotJson(Denied):
     """The body has another content type, as that of a form on another website has."""
 
     status = 415
+
+
+class BodyTooLarge(Denied):
+    """The body exceeds its endpoint's limit."""
+
+    status = 413
 
 
 class Unread(BaseModel):
@@ -81,12 +88,30 @@ class Endpoint:
 
         async def handle(request: Request) -> Response:
             try:
-                return await self.respond(site, request)
+                return await self.respond(site, _with_body_limit(request, self.max_bytes))
             except EXPECTED as error:
                 return response_to(error)
 
         method, _, path = self.address.partition(" ")
-        return Route(path, handle, methods=[method], name=self.address, max_body_size=self.max_bytes)
+        return Route(path, handle, methods=[method], name=self.address)
+
+
+def _with_body_limit(request: Request, max_bytes: int) -> Request:
+    """Return a request whose body raises ``BodyTooLarge`` as soon as too much of it has arrived.
+
+    Starlette's ``max_body_size`` needs version 1.6, which many applications' FastAPI does not allow.
+    """
+    received = 0
+
+    async def receive() -> Message:
+        nonlocal received
+        message = await request.receive()
+        received += len(message.get("body", b""))
+        if received > max_bytes:
+            raise BodyTooLarge(f"the request's body has over {max_bytes:,} bytes: send less")
+        return message
+
+    return Request(request.scope, receive)
 
 
 def public(address: str, respond: Callable[[Site, Request], Awaitable[Response]]) -> Endpoint:

@@ -31,10 +31,12 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.agents import ServedGraph
 from countermand.agents.chat.client import Chat
 from countermand.agents.chat.session_state import Say
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.stuck import why_stuck
 from countermand.testing import until
 from countermand.tools import name_index
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
@@ -470,3 +472,24 @@ async def test_a_waiting_turn_commits_on_a_worker_of_the_next_release(shop: Shop
         await until(has_committed)
 
     assert shop.paid == ["fare"]
+
+
+async def test_a_served_message_for_an_open_saga_is_held_by_a_release_that_lacks_its_tool(shop: Shop) -> None:
+    def serve(name: str) -> ServedGraph:
+        agent = create_agent(says(asks(name, what="fare"), "Done."), [shop.payment_tool(name)])
+        return shop.sagas.serve(shop.sagas.wrap(agent, keep_open=timedelta(minutes=1)), name=shop.new)
+
+    chat = shop.sagas.chat(serve(shop.old))
+    await chat.asay("go")
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+    serve(shop.new)
+    saying = asyncio.create_task(chat.asay("again"))
+
+    async def is_held() -> bool:
+        stuck = await why_stuck(await shop.sagas.client(), f"{chat.session}/s1", timedelta(minutes=1))
+        return saying.done() or (stuck is not None and shop.old in stuck.line)
+
+    await until(is_held)
+    assert (saying.done(), shop.paid) == (False, ["fare"])
+    saying.cancel()
+    await asyncio.wait([saying])
