@@ -102,7 +102,7 @@ class GraphHost:
     @activity.defn(name=RUN_GRAPH)
     async def run_graph(self, given: RunInput) -> RunOutput:
         """Run a graph for a turn, until it ends or has to wait."""
-        async with heartbeats():
+        async with heartbeats(sparse=given.turn.session is None):
             try:
                 runner = await self._runner(given.turn.graph.name, given.turn.graph.lease)
             except CountermandError as error:

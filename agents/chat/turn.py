@@ -63,7 +63,7 @@ from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
 from countermand.saga.model.ids import HELD, REQUEST
 from countermand.saga.model.in_workflow import missed_heartbeat, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
+from countermand.saga.model.retries import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time, for_developer
@@ -84,9 +84,6 @@ BREAKPOINT = "breakpoint"
 
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
-
-LINE_LOST_AFTER = timedelta(seconds=15)
-"""The heartbeat timeout of a batch's line. Nobody waits for one line, and all their heartbeats would slow Temporal."""
 
 _FIRST_HOLD = timedelta(seconds=1)
 _LONGEST_HOLD = timedelta(minutes=5)
@@ -221,7 +218,7 @@ class GraphTurn(ApplicationSaga):
         self._held_since: datetime | None = None
         self._outage: _ModelOutage | None = None
         self._model_wait: LineWait | None = None
-        self._heartbeat_timeout = HEARTBEAT_TIMEOUT if turn.session else LINE_LOST_AFTER
+        self._heartbeat_timeout = turn.heartbeat_timeout
 
     @workflow.run
     @override
@@ -385,7 +382,8 @@ class GraphTurn(ApplicationSaga):
             await workflow.sleep(_FIRST_PAUSE * 2**losses)
         if missed_heartbeat(error) and losses > 1:
             # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
-            self._heartbeat_timeout = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
+            longer = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
+            self._heartbeat_timeout = max(self._heartbeat_timeout, longer)
 
     def _from_last_checkpoint(self, run: RunInput) -> RunInput:
         """Return the input of the run that continues one which has failed."""

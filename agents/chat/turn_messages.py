@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from operator import not_
 from typing import Annotated, NamedTuple
 
@@ -33,6 +33,7 @@ from countermand.saga.model.reports import (
     only_watches,
     undid_nothing,
 )
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, SagaOptions
 from countermand.saga.model.usage import Usage
@@ -94,6 +95,7 @@ class TurnInput(Frozen):
         relay: Set with ``keep_open``, where the turn and its saga are two workflows.
         withdrawn: If the message is an edit, the turns that it replaces.
         remaining_tools: The tools with an effect that an edit could not undo. Another call of one needs an approval.
+        heartbeat_timeout: After how long a silent worker counts as lost.
         refusal: Why the turn can't be answered; empty if it can.
     """
 
@@ -116,6 +118,7 @@ class TurnInput(Frozen):
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
     withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
     remaining_tools: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    heartbeat_timeout: timedelta = HEARTBEAT_TIMEOUT
     refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
 
 
@@ -204,7 +207,7 @@ def _shown(last: AnyMessage) -> str:
 @activity.defn(name="result_of_turn")
 async def result_of_turn(saga_id: str) -> TurnResult | None:
     """Wait for the result of a turn; None if its workflow was terminated."""
-    async with heartbeats():
+    async with heartbeats(sparse=True):
         try:
             return await activity.client().get_workflow_handle(saga_id, result_type=TurnResult).result()
         except WorkflowFailureError:

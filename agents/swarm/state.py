@@ -10,6 +10,7 @@ from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
@@ -221,6 +222,14 @@ class SwarmSettings(Frozen):
     lines_per_run: int = Field(default=LINES_PER_RUN, ge=1)
     stop_after: StopAfter | None = None
     limit: int | None = Field(default=None, ge=0)
+
+    @property
+    def heartbeat_timeout(self) -> timedelta:
+        """After how long the worker of a line counts as lost: 15 seconds, and up to 150 at the highest concurrency.
+
+        Nobody waits for one line. At a fixed rate, the heartbeats of 500 lines would take all of a small server's time.
+        """
+        return timedelta(seconds=max(15, 0.3 * self.concurrency))
 
 
 class SwarmState(Frozen):

@@ -20,7 +20,7 @@ from temporalio import workflow
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
 
 from countermand.agents.chat.ending import Ending
-from countermand.agents.chat.turn import LINE_LOST_AFTER, start_saga
+from countermand.agents.chat.turn import start_saga
 from countermand.agents.chat.turn_messages import LINE_WAITS, LineWait, TurnInput, TurnResult, result_of_turn
 from countermand.agents.swarm.lines import Line, Page, fetch_page, saga_id
 from countermand.agents.swarm.outcomes import end_of
@@ -217,7 +217,10 @@ class Swarm:
                 await wait_until(lambda: saga not in self._waits, within=left)
 
             result = workflow.start_activity(
-                result_of_turn, saga, start_to_close_timeout=_LONGEST_LINE, heartbeat_timeout=LINE_LOST_AFTER
+                result_of_turn,
+                saga,
+                start_to_close_timeout=_LONGEST_LINE,
+                heartbeat_timeout=self._settings.heartbeat_timeout,
             )
             await self._until_done_or_waiting(saga, result)
             if result.done():
@@ -278,5 +281,6 @@ def _turn_for(line: Line, settings: SwarmSettings) -> TurnInput:
         principal=settings.principal.model_copy(update={"user": line.user or settings.principal.user}),
         configurable=line.configurable,
         context_values=line.context,
+        heartbeat_timeout=settings.heartbeat_timeout,
         options=options.model_copy(update=limits),
     )

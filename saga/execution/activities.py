@@ -623,11 +623,15 @@ def _log_if_shortened(error: ToolUnavailable) -> None:
 
 
 @asynccontextmanager
-async def heartbeats() -> AsyncGenerator[None]:
-    """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds."""
-    # Each heartbeat is a request to Temporal, so an activity that may be silent for longer sends fewer.
+async def heartbeats(*, sparse: bool = False) -> AsyncGenerator[None]:
+    """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds.
+
+    Each heartbeat is a write in Temporal. ``sparse`` sends only as many as the activity's timeout needs, for work that
+    runs in large numbers and need not learn of a cancel promptly.
+    """
     timeout = activity.info().heartbeat_timeout or timedelta()
-    interval = min(max(timeout / 6, HEARTBEAT_INTERVAL), _LONGEST_HEARTBEAT_INTERVAL)
+    interval = timeout / 4 if sparse else min(timeout / 10, _LONGEST_HEARTBEAT_INTERVAL)
+    interval = max(interval, HEARTBEAT_INTERVAL)
 
     async def beat() -> None:
         while True:

@@ -310,7 +310,7 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
         return True
 
     # The server's heap is small, so Go's default of 100 makes it spend a fifth of its time on collecting garbage.
-    environment = {"GOGC": os.environ.get("GOGC", "400")}
+    environment = {"GOGC": os.environ.get("GOGC", "200")}
     return Server("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
 
 

@@ -19,7 +19,8 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
-from temporalio.client import Client
+from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWorkflowInput
+from typing_extensions import override
 
 from countermand import (
     Countermand,
@@ -32,8 +33,10 @@ from countermand import (
     read_only,
 )
 from countermand.agents import ServedGraph
+from countermand.agents.chat.client import Chat
+from countermand.agents.chat.session_state import Say
 from countermand.application.conversation import Conversation
-from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest, SagaReport
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.stuck import why_stuck
@@ -281,6 +284,46 @@ async def test_a_breakpoint_shows_the_calls_that_would_run_and_needs_all_to_be_g
 
     await saying
     assert sorted(desk.made) == (["piano", "stool"] if all(grants) else [])
+
+
+class _QueryCounter(Interceptor):
+    queries = 0
+
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        counter = self
+
+        class Counting(OutboundInterceptor):
+            @override
+            async def query_workflow(self, input: QueryWorkflowInput) -> Any:
+                counter.queries += 1
+                return await super().query_workflow(input)
+
+        return Counting(next)
+
+
+async def test_watching_a_turn_queries_it_only_when_its_history_has_grown(sagas: Countermand, desk: Desk) -> None:
+    served = serve(sagas, sagas.wrap(desk.agent("book:flight"), policy=Policy(approvals={"book": "always"})))
+    counter = _QueryCounter()
+    plain = await sagas.client()
+    client = Client(
+        plain.service_client, namespace=plain.namespace, data_converter=plain.data_converter, interceptors=[counter]
+    )
+    chat = Chat(client=client, task_queue=sagas.task_queue, session=uuid.uuid4().hex, graph=served)
+    ticket = await chat.say(Say(text="go"))
+
+    async for update in chat.watch(ticket):
+        if isinstance(update, SagaReport) and update.approvals:
+            # Meanwhile, another user has a whole conversation.
+            other = sagas.chat(sagas.serve(desk.agent(), name="other"))
+            for _ in range(10):
+                await other.asay("Hello")
+            await decide_approval(plain, update.approvals[0].id, granted=True, by="grace")
+
+    history = await plain.get_workflow_handle(ticket.saga_id).fetch_history()
+    tasks = sum(event.HasField("workflow_task_completed_event_attributes") for event in history.events)
+    assert desk.booked == ["flight"]
+    assert 0 < counter.queries <= 3 * tasks
 
 
 def test_a_graphs_config_has_its_user_and_what_the_operator_has_set(sagas: Countermand) -> None:

@@ -1,5 +1,6 @@
 """The seeds of the gate: in process, as served graphs, and on Temporal's real server."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -53,9 +54,16 @@ def test_each_report_is_true(simulated: Countermand, part: int, full: bool, pyte
         checked(seed, simulated)
 
 
-def test_so_is_each_report_of_a_served_graph(simulated: Countermand, full: bool) -> None:
+def test_so_is_each_report_of_a_served_graph_which_ends_as_it_does_in_process(
+    simulated: Countermand, full: bool
+) -> None:
     for seed in range(1_000 if full else 20):
-        checked(seed, simulated, is_served=True)
+        served = checked(seed, simulated, is_served=True)
+
+        case = generate(seed, is_served=True)
+        if not _has_race(case):
+            in_process = judge(replace(case, user=replace(case.user, is_served=False)), simulated)
+            assert served.outcome is in_process.outcome, f"seed {seed}: {case}\n\n{served}\n\n{in_process}"
 
 
 @pytest.mark.parametrize("rollback", ["on_error", "on_request"])

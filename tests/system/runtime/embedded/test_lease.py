@@ -50,6 +50,14 @@ async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_pa
     assert (await Commands(tmp_path).run("down")).code == 0
 
 
+async def test_commands_that_only_read_start_no_worker_and_wait_for_each_other(commands: Commands) -> None:
+    listings = await asyncio.gather(*(commands.run("saga", "list") for _ in range(2)))
+
+    assert [(ran.code, ran.out, ran.err) for ran in listings] == [(0, "No sagas found.\n", "")] * 2
+    assert [log.name for log in (commands.folder / "logs").iterdir()] == ["temporal.log"]
+    assert supervisor_pid(commands.folder) is None
+
+
 async def test_a_configured_address_takes_precedence_over_an_embedded_one(shared: Commands, running: Running) -> None:
     settings = Settings(state_folder=shared.folder, world_url="http://127.0.0.1:1")
 
