@@ -70,7 +70,8 @@ class SlowModel(AsyncCallbackHandler):
 
     milliseconds: int
 
-    ignore_chain = ignore_llm = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    # For each event of a sync tool, LangChain would start an event loop, which looks at every task of the process.
+    ignore_chain = ignore_llm = ignore_agent = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     @override
     async def on_chat_model_start(self, *args: object, **kwargs: object) -> None:

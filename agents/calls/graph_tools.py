@@ -8,8 +8,10 @@ a guess, and it can only stop a run.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import cast
+from typing import Any, cast
 
+from langchain_core.runnables import RunnableWithFallbacks
+from langchain_core.runnables.base import RunnableBindingBase
 from langchain_core.tools import BaseTool
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -30,11 +32,22 @@ HANDOFF_DESTINATION = "__handoff_destination"
 def tool_nodes_in(graph: Graph) -> Iterator[ToolNode]:
     """The ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
     for node in graph.nodes.values():
-        if isinstance(node.bound, ToolNode):
-            yield node.bound
+        if isinstance(runnable := _unwrapped(node.bound), ToolNode):
+            yield runnable
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
                 yield from tool_nodes_in(cast("Graph", subgraph))
+
+
+def _unwrapped(runnable: object) -> object:
+    """The runnable within ``with_fallbacks``, ``with_retry`` and ``with_config``."""
+    match runnable:
+        case RunnableWithFallbacks():
+            return _unwrapped(cast("Any", runnable).runnable)
+        case RunnableBindingBase():
+            return _unwrapped(cast("Any", runnable).bound)
+        case _:
+            return runnable
 
 
 def tools_in(graph: Graph) -> dict[str, SagaTool]:

@@ -107,7 +107,8 @@ class GraphRunner:
         self.checkpointer = _checkpointer_of(self.graph, conversations)
         self.files = AttachmentReader()
         # A ``DeltaChannel`` is rebuilt from the writes of all earlier checkpoints, and stores each value only once.
-        self.needs_history = any(isinstance(channel, DeltaChannel) for channel in self.graph.channels.values())
+        channels = cast("dict[str, object]", self.graph.channels)
+        self.needs_history = any(isinstance(channel, DeltaChannel) for channel in channels.values())
         self.has_breakpoints = _has_breakpoints(self.graph)
         self.loop = loop or GraphLoop()
         self._owns_loop = loop is None
@@ -413,7 +414,7 @@ class _Run:
             waits = waits_of(self._output.interrupts)
         else:
             waits = await self._wait_at_breakpoint()
-        if waits.questions:
+        if waits.questions or waits.breakpoint:
             # A graph that interrupts itself has chosen to repeat that node, with any undeclared tools in it.
             await asyncio.to_thread(self._ahead.all_tasks_saved)
         else:

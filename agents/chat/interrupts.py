@@ -5,11 +5,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from langchain_core.messages import AIMessage, ToolCall
+from langgraph.checkpoint.base import get_checkpoint_id
 from langgraph.types import Command, Interrupt, StateSnapshot
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.chat.turn import BREAKPOINT, INTERRUPT, Question, Waits
+from countermand.agents.chat.turn import INTERRUPT, Breakpoint, Question, Waits
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep
@@ -40,24 +41,30 @@ def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
 
 def waits_at_breakpoint(state: StateSnapshot) -> Waits:
     """Ask for the approval of each tool call that would run after a breakpoint, or else whether to continue."""
+    states = [*_with_subgraphs(state)]
     # A subgraph may share its messages with its parent.
-    calls = {repr(call): call for call in _pending_calls(state)}.values()
+    calls = {repr(call): call for each in states for call in _last_calls(each)}.values()
     questions = [_question_about(call["name"], to_jsonable_python(call["args"], fallback=str)) for call in calls]
     if not questions:
         questions.append(_plain_question("Shall I continue?"))
-    return Waits(questions={BREAKPOINT: tuple(questions)})
+    checkpoints = [get_checkpoint_id(each.config) or "" for each in states]
+    return Waits(breakpoint=Breakpoint(checkpoints=tuple(checkpoints), questions=tuple(questions)))
 
 
-def _pending_calls(state: StateSnapshot) -> Iterator[ToolCall]:
-    """Yield the calls in the last message of a graph, and of each subgraph that has stopped with it."""
-    match state.values:
-        case {"messages": [*_, AIMessage() as last]}:
-            yield from last.tool_calls
-        case _:
-            pass
+def _with_subgraphs(state: StateSnapshot) -> Iterator[StateSnapshot]:
+    """Yield a graph's state, and that of each subgraph that has stopped with it."""
+    yield state
     for task in state.tasks:
         if isinstance(task.state, StateSnapshot):
-            yield from _pending_calls(task.state)
+            yield from _with_subgraphs(task.state)
+
+
+def _last_calls(state: StateSnapshot) -> list[ToolCall]:
+    match state.values:
+        case {"messages": [*_, AIMessage() as last]}:
+            return last.tool_calls
+        case _:
+            return []
 
 
 def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:

@@ -79,9 +79,6 @@ MODEL_OUTAGE = "ModelOutage"
 INTERRUPT = "interrupt"
 """The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
 
-BREAKPOINT = "breakpoint"
-"""The key of the questions at a static breakpoint, which has no interrupt."""
-
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
@@ -111,6 +108,13 @@ class Question(Frozen):
     args: JsonObject
 
 
+class Breakpoint(Frozen):
+    """A stop at a static breakpoint. ``checkpoints`` identifies it: those of the graph and its stopped subgraphs."""
+
+    checkpoints: tuple[str, ...]
+    questions: tuple[Question, ...]
+
+
 class Waits(Frozen):
     """What a stopped run is waiting for. It is empty if the run stopped because its worker is exiting.
 
@@ -118,11 +122,13 @@ class Waits(Frozen):
         approvals: The ids of its calls' requests for approval.
         pending: Its calls whose results come later.
         questions: The graph's own interrupts. One that asks for a review has a question for each call.
+        breakpoint: The static breakpoint at which it has stopped, or may have stopped.
     """
 
     approvals: tuple[str, ...] = ()
     pending: tuple[PendingStep, ...] = ()
     questions: dict[str, tuple[Question, ...]] = Field(default={})
+    breakpoint: Breakpoint | None = None
 
 
 class RunInput(Frozen):
@@ -215,6 +221,7 @@ class GraphTurn(ApplicationSaga):
         # The task that starts the runs of the current turn.
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
+        self._passed_breakpoint: Breakpoint | None = None
         self._held_since: datetime | None = None
         self._outage: _ModelOutage | None = None
         self._model_wait: LineWait | None = None
@@ -413,6 +420,9 @@ class GraphTurn(ApplicationSaga):
 
     async def _wait_for(self, waits: Waits) -> JsonObject:
         """Wait until the graph can continue, and return the answers to its questions, if it asked any."""
+        if waits.breakpoint:
+            await self._pass_breakpoint(waits.breakpoint)
+            return {}
         if waits.questions:
             return await self._ask_people(waits.questions)
 
@@ -428,26 +438,32 @@ class GraphTurn(ApplicationSaga):
 
     async def _ask_people(self, interrupts: Mapping[str, Sequence[Question]]) -> JsonObject:
         """Put the interrupts' questions into the inbox, and return the resume value of each interrupt."""
-        if self._turns.current.dry_run:
-            self._give_up("the graph asks a person, and a dry run waits for no answer")
+        if not self._may_ask():
             return {}
-        if self._start.policy.four_eyes and not self._start.principal.user:
-            # Nothing would keep the sender from answering their own run's question.
-            self._give_up("the policy needs an approver other than the user, but the user is unknown")
-            return {}
-
         # All questions are asked before any answer is awaited, so that people can answer them in any order.
         decisions: dict[str, list[asyncio.Task[ClosedApproval]]] = {}
         for key, questions in interrupts.items():
             decisions[key] = [self._put_to_inbox(question) for question in questions]
-        if BREAKPOINT in decisions:
-            await self._pass_breakpoint(decisions[BREAKPOINT])
-            return {}
         return {key: await self._answer_to(questions, decisions[key]) for key, questions in interrupts.items()}
 
-    async def _pass_breakpoint(self, asked: Sequence[asyncio.Task[ClosedApproval]]) -> None:
+    def _may_ask(self) -> bool:
+        """Whether a person can answer the graph's questions. If not, the turn ends."""
+        if self._turns.current.dry_run:
+            self._give_up("the graph asks a person, and a dry run waits for no answer")
+            return False
+        if self._start.policy.four_eyes and not self._start.principal.user:
+            # Nothing would keep the sender from answering their own run's question.
+            self._give_up("the policy needs an approver other than the user, but the user is unknown")
+            return False
+        return True
+
+    async def _pass_breakpoint(self, stop: Breakpoint) -> None:
         """Wait until all questions are granted. A graph can't skip one of its calls, so any refusal ends the saga."""
-        for next_decision in workflow.as_completed(asked):
+        # A run may be lost after this breakpoint and before its next checkpoint. Its calls may have been made by then.
+        if stop == self._passed_breakpoint or not self._may_ask():
+            return
+        self._passed_breakpoint = stop
+        for next_decision in workflow.as_completed([self._put_to_inbox(question) for question in stop.questions]):
             self._end_unless_granted(await next_decision)
             if self._is_over():
                 return

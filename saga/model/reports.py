@@ -9,7 +9,7 @@ from pydantic import Field
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, StepContext, Text
-from countermand.saga.model.wording import as_time, without_detail
+from countermand.saga.model.wording import as_time, without_detail, without_json
 
 
 class Compensation(StrEnum):
@@ -151,8 +151,13 @@ class Cause(Frozen):
 
     def for_customer(self, saga_id: str) -> "Cause":
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
-        plain = _PLAIN_CAUSES.get(self.kind)
-        message = f"{plain} (reference: {saga_id})" if plain else without_detail(self.message)
+        if self.kind is CauseKind.REVOKED:
+            # The message is the reason that was given for the audit log.
+            message = "it was undone on request"
+        elif plain := _PLAIN_CAUSES.get(self.kind):
+            message = f"{plain} (reference: {saga_id})"
+        else:
+            message = without_json(without_detail(self.message))
         return self.model_copy(update={"message": message, "advice": ""})
 
 

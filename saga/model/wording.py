@@ -3,7 +3,8 @@
 import re
 from datetime import UTC, datetime
 
-from pydantic import ValidationError
+from pydantic import JsonValue, ValidationError
+from pydantic_core import from_json
 
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 
@@ -14,6 +15,9 @@ NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
 
 _LINK = re.compile(r"(?i)\(?(?:for further information visit|background on this error at:?)? ?\bhttps?://\S+")
 """A link, with the words by which pydantic and SQLAlchemy introduce theirs."""
+
+_MESSAGE_FIELDS = ("message", "detail", "reason", "error")
+"""Where APIs put the text of an error, the most specific first."""
 
 _FOR_DEVELOPER = " (for the developer: "
 
@@ -29,6 +33,27 @@ def for_developer(message: str, detail: str) -> str:
 def without_detail(message: str) -> str:
     """A message for a customer or a model: without what ``for_developer`` has added."""
     return message.partition(_FOR_DEVELOPER)[0]
+
+
+def without_json(message: str) -> str:
+    """Replace a JSON object at the end of a refusal by its message, if it has one.
+
+    ``order: {"status": "error", "message": "Sold out"}`` becomes ``order: Sold out``.
+    """
+    before, brace, rest = message.partition("{")
+    try:
+        value = from_json(brace + rest, allow_partial="trailing-strings")
+    except ValueError:
+        return message
+    text = _message_in(value)
+    return before + text if text else message
+
+
+def _message_in(value: JsonValue) -> str:
+    if not isinstance(value, dict):
+        return value if isinstance(value, str) else ""
+    texts = (_message_in(value.get(field)) for field in _MESSAGE_FIELDS)
+    return next((text for text in texts if text), "")
 
 
 def counted(number: int, noun: str) -> str:

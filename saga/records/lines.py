@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
+from itertools import islice
 
 from pydantic import AwareDatetime, Field, JsonValue, ValidationError
 
@@ -220,17 +221,29 @@ def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
 
 def _default_summary(step: RecordedStep) -> str:
     """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2"."""
-    values: list[str] = []
-    for name, value in step.args.items():
-        # Not ``isinstance``, for which a bool is an int.
-        is_text_or_number = type(value) in {str, int, float}
-        if is_text_or_number and not _is_named_like_id(name) and len(str(value)) <= _LONGEST_VALUE:
-            values.append(str(value))
-
+    values = [*islice(_short_values(step.args), _VALUES_PER_CALL)]
     title = as_title(step.tool)
     if not values:
         return title
-    return f"{title}: {', '.join(values[:_VALUES_PER_CALL])}"
+    return f"{title}: {', '.join(values)}"
+
+
+def _short_values(value: JsonValue) -> Iterator[str]:
+    """Yield the short texts and the numbers at any depth of some arguments, except for ids."""
+    match value:
+        case dict():
+            for name, item in value.items():
+                if not _is_named_like_id(name):
+                    yield from _short_values(item)
+        case list():
+            for item in value:
+                yield from _short_values(item)
+        case bool() | None:
+            pass
+        case _ if len(str(value)) <= _LONGEST_VALUE:
+            yield str(value)
+        case _:
+            pass
 
 
 def _is_named_like_id(field: str) -> bool:

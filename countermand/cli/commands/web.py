@@ -49,6 +49,9 @@ async def web(
     team: TeamChoice = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
+    users_answer: Annotated[
+        bool, Parameter(help="Let users answer the graph's interrupts and breakpoints in their own conversations.")
+    ] = False,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
@@ -110,6 +113,7 @@ async def web(
             hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
             temporal_ui=_namespace_page(endpoints),
             audit_database=settings.audit_database,
+            users_answer=users_answer,
         )
         address = public_url or url_of(listener, host)
 

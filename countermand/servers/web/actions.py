@@ -9,6 +9,7 @@ from typing_extensions import override
 from countermand.agents.chat.client import Editing, NotEditable
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, Say
+from countermand.agents.chat.turn import INTERRUPT
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.state import endings_to_retry
 from countermand.saga.execution.residuals import Choice, Decision
@@ -16,6 +17,7 @@ from countermand.saga.model.extensions import Simulator
 from countermand.saga.model.types import ANONYMOUS, Frozen
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
+from countermand.saga.recovery.sagas import read_report
 from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, NotFound, Permission
 from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId, key_of
@@ -169,6 +171,17 @@ async def approve(call: Call, approval: Approval) -> JsonValue:
         signer=call.site.approver,
     )
     return as_json(closed)
+
+
+async def answer(call: Call, approval: Approval) -> JsonValue:
+    """Let a conversation's user decide an interrupt or a breakpoint of its graph, but no approval of the policy."""
+    if not call.site.users_answer:
+        raise Denied("only an approver can answer here: start the page with --users-answer to change that")
+    report = await read_report(call.site.client, approval.saga)
+    waiting = report.approvals if report else ()
+    if not any(request.id == approval.id and request.rule == INTERRUPT for request in waiting):
+        raise Denied("this is no open question of the agent; only an approver can decide other requests")
+    return await approve(call, approval)
 
 
 async def resolve(call: Call, resolution: Resolution) -> JsonValue:

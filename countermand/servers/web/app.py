@@ -111,6 +111,7 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
         "tools": [*writes],
+        "answers": Permission.CHAT in permissions and site.users_answer,
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
         # A preview runs a request as if it were confirmed. That needs a ``TurnContext``, as ``takes_model`` does.
         "plans": graph.takes_model,
@@ -129,6 +130,7 @@ ENDPOINTS = (
     guarded("POST /api/plan", Permission.CHAT, actions.UserText, actions.plan),
     guarded("POST /api/stop", Permission.STOP, OfSaga, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.Approval, actions.approve),
+    guarded("POST /api/answers", Permission.CHAT, actions.Approval, actions.answer),
     guarded("POST /api/residuals", Permission.OPERATE, actions.Resolution, actions.resolve),
     # Customers may revoke too, so these need only CHAT. Each handler limits a customer to their own sagas.
     guarded("POST /api/revocations", Permission.CHAT, Selection, revocations.preview),

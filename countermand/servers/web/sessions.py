@@ -21,11 +21,12 @@ from countermand.agents.chat.session import SHOWN_TURNS
 from countermand.agents.chat.store import TEXT
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import NAME, FeedEvent
+from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.history.requests import follow_history
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.reports import LASTING, SagaState
+from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.access.users import MESSAGE_COST, Permission, User, owner_of_session
 from countermand.servers.web.live import Table
@@ -95,8 +96,11 @@ class SessionReader:
         """Start a task for each turn that the session begins, until the session is closed."""
         while True:
             try:
+                seen = 0
                 async for events in follow_history(self.client, self.session):
                     self._start_turns(await self._newest_turn(events))
+                    await self._refresh_settled_turns(events[seen:])
+                    seen = len(events)
                 # A history also ends when its session continues as new. The loop then follows the next run.
                 described = await self.client.get_workflow_handle(self.session).describe()
                 if described.close_time is not None:
@@ -121,6 +125,17 @@ class SessionReader:
                 turns.append(int(number))
         started_in_earlier_runs = len(start.turn_ids) - len(start.queued)
         return max(turns, default=started_in_earlier_runs)
+
+    async def _refresh_settled_turns(self, events: Sequence[HistoryEvent]) -> None:
+        """Publish the turns again whose sagas have told the session of a later end, such as a revocation."""
+        for event in events:
+            signal = event.workflow_execution_signaled_event_attributes
+            if signal.signal_name != SETTLED:
+                continue
+            (report,) = await self.client.data_converter.decode(signal.input.payloads, [SagaReport])
+            # A turn that has not been published yet will show its current state anyway.
+            for turn in [turn for turn, saga_id in self._saga_of_turn.items() if saga_id == report.id]:
+                await self._refresh_turn(turn)
 
     def _start_turns(self, newest: int) -> None:
         """Make sure that each of the last ``SHOWN_TURNS`` turns has a task that follows it."""
@@ -166,8 +181,8 @@ class SessionReader:
                 async for view in follow_saga(self.client, self._turn_id(turn)):
                     is_first_view = state is None
                     if is_first_view and view.withdrawn:
-                        # This turn's message is an edit, which has withdrawn the turns from ``first`` on.
-                        await self._refresh_turn_before_edit(view.withdrawn.first - 1)
+                        # This edit has withdrawn the turns from ``first`` on, and undone a saga that spans into them.
+                        await self._refresh_turn(view.withdrawn.first - 1)
                     state = view.state
                     seen_running = seen_running or view.running
                     self._put(turn, view)
@@ -182,8 +197,8 @@ class SessionReader:
             else:
                 return state, seen_running
 
-    async def _refresh_turn_before_edit(self, turn: int) -> None:
-        """Publish again the last turn that an edit has kept. If its saga spans later turns, the edit has undone it."""
+    async def _refresh_turn(self, turn: int) -> None:
+        """Publish a turn again, if it has been published before."""
         if turn in self._saga_of_turn:
             with suppress(SagaNotFound):
                 self._put(turn, await read_view(self.client, self._turn_id(turn)))

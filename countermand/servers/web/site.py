@@ -34,6 +34,7 @@ class Site:
         approver: Signs the decisions on approvals and residuals, where sagas require it.
         temporal_ui: The URL of the namespace in Temporal's web UI, if known.
         simulator: The graph's providers, if they are simulated.
+        users_answer: Whether users may answer the graph's own interrupts in their conversations.
         topics: The live topics that open pages are subscribed to.
     """
 
@@ -50,6 +51,7 @@ class Site:
     approver: Signer | None = None
     temporal_ui: str | None = None
     simulator: Simulator | None = None
+    users_answer: bool = False
     topics: Topics = field(default_factory=Topics, init=False)
 
     @property

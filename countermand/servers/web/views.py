@@ -32,6 +32,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.values import kind_of
+from countermand.saga.model.wording import without_json
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import amount_of
 from countermand.servers.access.users import owner_of_session
@@ -117,7 +118,10 @@ class SagaView(Frozen):
         cause = self.cause.for_customer(self.transaction or self.id) if self.cause else None
         residuals = tuple(residual.for_customer() for residual in self.residuals)
         # A tool's own refusal, such as "sold out", is meant for the user. Any other message may be an exception's.
-        steps = tuple(step if step.refused else step.model_copy(update={"message": ""}) for step in self.steps)
+        steps = tuple(
+            step.model_copy(update={"message": without_json(step.message) if step.refused else ""})
+            for step in self.steps
+        )
         return as_json(self.model_copy(update={"cause": cause, "residuals": residuals, "steps": steps}))
 
 

@@ -18,7 +18,7 @@ import pytest
 from langchain.agents.middleware import AgentState, after_model
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, AnyMessage
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import RunnableConfig, RunnableLambda
 from langchain_core.tools import tool
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import CheckpointTuple
@@ -31,6 +31,7 @@ from typing_extensions import override
 
 from countermand import Countermand, Policy, Principal, Trust, compensable, read_only
 from countermand.agents import ServedGraph
+from countermand.agents.calls.graph_tools import tools_in
 from countermand.agents.calls.recorder import read_runs
 from countermand.agents.chat.turn import RUN_GRAPH
 from countermand.cache.connection import Connection
@@ -406,6 +407,31 @@ async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk)
         await decide_approval(await sagas.client(), f"{saga_id}:a{number}", granted=granted, by="grace")
 
     assert ((await saying).ending, desk.made) == ("compensated", [])
+
+
+async def test_a_loss_after_a_granted_breakpoint_does_not_ask_about_its_calls_again(
+    sagas: Countermand, desk: Desk
+) -> None:
+    gate = Gate()
+    builder = StateGraph(MessagesState).add_node(
+        "book", chain(calling(desk.book, "flight"), gate.node, checkpointer=False)
+    )
+    chat = sagas.chat(sagas.serve(builder.add_edge(START, "book").compile(interrupt_before=["book"]), name="travel"))
+    saying = asyncio.create_task(chat.asay("go"))
+    saga_id = f"{chat.session}/t1"
+
+    await until(lambda: asked(sagas, saga_id))
+    await decide_approval(await sagas.client(), f"{saga_id}:a1", granted=True, by="grace")
+    await asyncio.to_thread(gate.reached.wait)
+    await give_up(await sagas.client(), saga_id)
+
+    assert ((await saying).ending, desk.made) == ("committed", ["flight"])
+
+
+def test_a_tool_node_with_fallbacks_shows_its_tools_to_a_new_process(desk: Desk) -> None:
+    tools: Any = ToolNode([desk.book]).with_fallbacks([RunnableLambda[object, str](str)])
+
+    assert [*tools_in(chain(tools))] == ["book"]
 
 
 def test_checkpoints_share_transactions_but_are_stored_before_an_effect(sagas: Countermand) -> None:

@@ -32,7 +32,7 @@ function card(request) {
     h(
       "header",
       null,
-      h("h2", null, title(request.tool), request.by && ` for ${request.by}`),
+      h("h2", null, titleOfCall(request.tool), request.by && ` for ${request.by}`),
       h("a", { href: sagaLink(request.saga) }, "Show the order"),
     ),
     approvalForm(request, request.subjects),
@@ -57,6 +57,11 @@ function purchase(request, subjects) {
   ];
 }
 
+/** A tool's name for people. A graph's own interrupt appears as a call too. */
+export function titleOfCall(tool) {
+  return tool === "interrupt" ? "Question" : title(tool);
+}
+
 /** Whether a request stands for a graph's own interrupt, and not for a tool call. */
 function isQuestion({ tool, rule }) {
   return tool === "interrupt" && rule === "interrupt";
@@ -77,13 +82,14 @@ function introduction({ agent, tool, cost }) {
 
 /** A call, what it is about, and the buttons to decide. */
 export function approvalForm(request, subjects) {
+  const mayDecide = may("approve") || (app.me.answers && request.rule === "interrupt" && !request.requester);
   const label = isQuestion(request) ? "Answer" : "Reason";
   const decide = async (event, granted) => {
     const form = event.target.closest("form");
     const buttons = [...form.querySelectorAll("button")];
     for (const button of buttons) button.disabled = true;
     const reason = form.elements.reason.value;
-    await act("approvals", { id: request.id, digest: request.digest, granted, reason });
+    await act(may("approve") ? "approvals" : "answers", { id: request.id, digest: request.digest, granted, reason });
     for (const button of buttons) button.disabled = false;
   };
   return h(
@@ -99,13 +105,13 @@ export function approvalForm(request, subjects) {
       may("inspect") && `Rule: ${request.rule}. `,
       `This waits for an answer until ${moment(request.expires)}.`,
     ),
-    !may("approve") && h("p", null, "A member of our staff has to approve this."),
+    !mayDecide && h("p", null, "A member of our staff has to approve this."),
     request.requester && h("p", null, `Requested by ${request.requester}: another person must approve it.`),
-    may("approve") &&
+    mayDecide &&
       h(
         "div",
         { class: "decide" },
-        h("input", { name: "reason", "aria-label": label, placeholder: `${label} (optional)`, maxlength: 1000 }),
+        h("input", { name: "reason", "aria-label": label, placeholder: isQuestion(request) ? "Your answer" : "Reason (optional)", maxlength: 1000 }),
         h("button", { type: "button", onclick: (event) => decide(event, false) }, "Refuse"),
         request.requester !== app.me.name &&
           h("button", { type: "button", class: "main", onclick: (event) => decide(event, true) }, "Approve"),

@@ -122,7 +122,10 @@ function turnView(saga, words, next, session) {
     saga.ending === "open" &&
       !continued &&
       saga.cause &&
-      h("p", { class: "answer" }, `Since then, it was turned back: ${saga.cause.message}.`),
+      h("p", { class: "answer" }, `Since then, it was rolled back: ${saga.cause.message}.`),
+    saga.cause?.kind === "revoked" &&
+      saga.state.endsWith("compensated") &&
+      h("p", { class: "answer" }, `Since then, this was ${saga.state === "compensated" ? "" : "partly "}undone.`),
     // The answer was given before the rollback had ended.
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&

@@ -1,7 +1,8 @@
 // A saga's steps, each with its undo: down the left line they are done, up the right line they are undone.
 
+import { may } from "./app.js";
 import { h, icon } from "./dom.js";
-import { approvalForm } from "./approvals.js";
+import { approvalForm, titleOfCall } from "./approvals.js";
 import { between, count, duration, fields, moment, ordinal, title } from "./words.js";
 
 const PROBED = {
@@ -47,9 +48,9 @@ export function track(saga) {
 
 function cause(saga) {
   if (saga.cause?.kept) return [h("strong", null, "Not completed, finished calls kept: "), saga.cause.message];
-  const word = saga.cause?.kind === "revoked" ? "Revoked: " : "Turned back: ";
+  const word = saga.cause?.kind === "revoked" ? "Revoked: " : "Rolled back: ";
   if (saga.cause) return [h("strong", null, word), saga.cause.message];
-  return "Turned back";
+  return "Rolled back";
 }
 
 function row(step, back, reached, saga) {
@@ -120,7 +121,7 @@ function doCell(step) {
   return h(
     "span",
     { class: "do" },
-    h("span", { class: "name" }, title(step.tool), tone === "finished" && h("span", { class: "unseen" }, ", done")),
+    h("span", { class: "name" }, titleOfCall(step.tool), tone === "finished" && h("span", { class: "unseen" }, ", done")),
     step.money && h("span", { class: "money" }, step.money),
     notes.length > 0 && h("small", null, notes.join(" · ")),
   );
@@ -134,7 +135,7 @@ function undoCell(step, saga) {
     const why = residual.status === "waiting" ? how : residual.message;
     return h("span", { class: ["undo", tone] }, h("span", { class: "name" }, word), h("small", null, why));
   }
-  const evidence = verified ? ", verified" : ", not verified";
+  const evidence = may("inspect") && (verified ? ", verified" : ", not verified");
   const words = {
     done: [operator ? `Undone by hand, says ${operator}` : "Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
     noop: ["Nothing to undo", evidence],

@@ -81,6 +81,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/stop", {"saga": session}, frozenset()),
         ("POST /api/stop", {"saga": f"swarm/{batch}"}, frozenset()),
         ("POST /api/approvals", {"id": f"{saga}:1", "digest": "d", "granted": True}, callers("approver operator")),
+        ("POST /api/answers", {"id": f"{saga}:1", "digest": "d", "granted": True}, frozenset()),
         ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
         ("POST /api/swarms", {"batch": batch, "action": "resume"}, OPERATORS),
         ("POST /api/batches/check", file, ALL_OPERATORS),

@@ -48,6 +48,7 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         "/api/plan": [{"text": "hi"}],
         "/api/stop": [{"saga": saga}],
         "/api/approvals": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],
+        "/api/answers": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],
         "/api/residuals": [{"saga": saga, "step": 1, "choice": "retry"}],
         "/api/revocations": [{"id": saga, "after": saga, "since": "2026-01-01T00:00Z", "user": "ada", "last": True}],
         "/api/revocations/confirm": [{"job": "none", "reason": ""}],

@@ -16,7 +16,7 @@ from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool import ToolSpec
 from countermand.saga.model.types import Effect, Frozen, Outcome
-from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
+from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line, without_json
 
 LONG = "HTTP 500 at the provider\n" + "<html>\n" * 1_000 + "the end of it; read https://provider.example/errors/500"
 
@@ -126,3 +126,18 @@ def test_a_failure_is_one_line_but_a_refusal_reaches_the_model_up_to_a_kilobyte(
     step.fail(Outcome.REFUSED, CauseKind.REFUSED, LONG)
     assert step.failure.message == truncated(f"t: {LONG}")
     assert len(step.failure.message) > len(as_one_line(LONG))
+
+
+@pytest.mark.parametrize(
+    ("message", "shown"),
+    [
+        ('order: {"status": "error", "message": "Sold out", "customer_id": "ada"}', "order: Sold out"),
+        ('{"error": {"code": 7, "message": "Sold out"}}', "Sold out"),
+        ('order: {"error": "Sold o', "order: Sold o"),
+        ('order: {"code": 7}', 'order: {"code": 7}'),
+        ("use a name such as {city}", "use a name such as {city}"),
+        ("sold out", "sold out"),
+    ],
+)
+def test_a_refusal_in_json_is_shown_as_its_message(message: str, shown: str) -> None:
+    assert without_json(message) == shown
