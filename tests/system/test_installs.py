@@ -124,7 +124,7 @@ def test_the_web_pages_tests_pass_with_the_oldest_versions_of_its_extra(environm
     environment.install(*floors, *tools, "ag-ui-validate", "--editable", ROOT)
     environment.install("--no-deps", "--editable", ROOT / "examples" / "order_desk")
     tests = ROOT / "tests" / "integration" / "servers" / "web"
-    chosen = [tests / name for name in ("test_access.py", "test_open_orders.py")]
+    chosen = [tests / name for name in ("test_customers.py", "test_open_orders.py", "test_sign_out.py")]
 
     ran = environment.python("-m", "pytest", "-q", "-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", *chosen)
 

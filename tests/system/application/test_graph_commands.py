@@ -51,7 +51,7 @@ async def test_another_process_finishes_a_killed_turn_and_continues_the_chat(
 
     async with commands.in_terminal(*chat, "-m", "more") as terminal:
         await terminal.shows("agent asks: What else?")
-        await terminal.shows("Answer")
+        await terminal.shows("Your answer")
         terminal.type("taxi\n")
         await terminal.shows("You began with flight.")
         assert await terminal.process.wait() == 0
@@ -94,7 +94,7 @@ async def test_commands_say_that_a_cancelled_line_needs_a_worker(
     commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", "0")
-    (tmp_path / "stopped.csv").write_text("text\nflight stop hotel\ntaxi\n")
+    (tmp_path / "stopped.csv").write_text("id,text\nfirst,flight stop hotel\nsecond,taxi\n")
     batch = uuid.uuid4().hex
     await commands.run("swarm", "run", "stopped.csv", "--batch", batch, "--concurrency", "1", "--graph", "travel")
     project = (tmp_path / "langgraph.json").rename(tmp_path / "hidden.json")

@@ -77,8 +77,8 @@ async def test_the_customer_sees_cost_and_undo_and_is_asked(
     commands: Commands, embedded_world: WorldUnderTest, asking: str, typed: str, code: int
 ) -> None:
     async with commands.in_terminal("chat", "--team", asking, "--yes", "-m", ORDER) as terminal:
-        await terminal.shows("cost: 185.00 USD")
-        await terminal.shows("undo: Void the authorization")
+        await terminal.shows("It costs 185.00 USD")
+        await terminal.shows("Undo: Void the authorization")
         await terminal.shows("Approve?")
         terminal.type(f"{typed}\n")
         assert await terminal.process.wait() == code

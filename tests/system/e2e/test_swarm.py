@@ -16,8 +16,9 @@ from tests.support.keys import is_of_saga
 BAD = '{"id": "x", "plan": "huge"}\n'
 
 
-def order(name: str, *, card: str = "tok_visa") -> str:
-    text = f"a small environment in eu-west for ada@example.com at {name}.example.dev, card {card}"
+def order(batch: str, name: str, *, card: str = "tok_visa") -> str:
+    """A line that no other test has. The tests share their records, so a repeated line would be refused."""
+    text = f"a small environment in eu-west for ada@example.com at {name}.{batch}.example.dev, card {card}"
     return json.dumps({"id": name, "text": text}) + "\n"
 
 
@@ -29,7 +30,7 @@ def batch() -> str:
 async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_worst_line(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
-    lines = order("a") + order("b", card="tok_decline") + BAD + order("c")
+    lines = order(batch, "a") + order(batch, "b", card="tok_decline") + BAD + order(batch, "c")
     ran = await commands.run("swarm", "run", "-", "--batch", batch, "--json", piped=lines)
     *printed, summary = [json.loads(line) for line in ran.out.splitlines()]
     assert [(one["tool"], one["lines"]) for one in summary["failures"]] == [("authorize_payment", 1)]
@@ -43,7 +44,7 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
     ]
     assert (ran.code, ran.err) == (3, "")
 
-    other = await commands.run("swarm", "run", "-", "--batch", batch, piped=order("a", card="tok_mastercard"))
+    other = await commands.run("swarm", "run", "-", "--batch", batch, piped=order(batch, "a", card="tok_mastercard"))
     assert other.code == 2
     assert (
         f"-:1: id: 'a' was already placed with different content, as saga {batch}/a: give this line a new id"
@@ -63,13 +64,13 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
 async def test_an_invalid_line_is_a_usage_error_and_with_strict_no_line_runs(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
-    strict = await commands.run("swarm", "run", "-", "--batch", batch, "--strict", piped=order("a") + BAD)
+    strict = await commands.run("swarm", "run", "-", "--batch", batch, "--strict", piped=order(batch, "a") + BAD)
     assert strict.code == 2
     assert "-:2: plan: Input should be 'small', 'medium' or 'large', not \"huge\"" in strict.err
     assert "error: -: 1 invalid line, see above: nothing was done" in strict.err
     assert not await embedded_world.ledger()
 
-    ran = await commands.run("swarm", "run", "-", "--batch", batch, piped=order("a") + BAD)
+    ran = await commands.run("swarm", "run", "-", "--batch", batch, piped=order(batch, "a") + BAD)
     assert ran.code == 2
     assert "1 of 1 ended, 0 running, 1 committed" in ran.err
     assert ran.err.endswith("1 invalid line did not run: see above\n")
@@ -86,7 +87,7 @@ async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     await embedded_world.fault("cloud.create_cluster", "slow", delay_s=1.0)
     # However late the cancellation comes, no line has sent its irreversible confirmation.
     await embedded_world.fault("dns.register", "decline")
-    lines = "".join(order(f"h{n}") for n in range(6))
+    lines = "".join(order(batch, f"h{n}") for n in range(6))
     file = commands.folder.parent / f"{batch}.jsonl"
     file.write_text(lines)
     driver = await commands.start("swarm", "run", str(file), "--batch", batch, "--concurrency", "2", "--json")
@@ -108,7 +109,9 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
     file = commands.folder.parent / f"{batch}.jsonl"
-    file.write_text(order("a") + order("b") + '{"text": "a small environment in eu-west for ada@example.com"}\n')
+    file.write_text(
+        order(batch, "a") + order(batch, "b") + '{"text": "a small environment in eu-west for ada@example.com"}\n'
+    )
     first = await commands.run("swarm", "run", str(file), "--json")
     ended = [LineReport.model_validate_json(line) for line in first.out.splitlines()]
     (nothing,) = [line for line in ended if line.ending is Ending.NO_EFFECT]
@@ -116,7 +119,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     assert "host name" in nothing.text
     placed = nothing.saga.id.partition("/")[0]
 
-    file.write_text(order("a") + order("b") + order("c"))
+    file.write_text(order(batch, "a") + order(batch, "b") + order(batch, "c"))
     file = file.rename(file.with_stem("fixed"))
     refused = await commands.run("swarm", "run", str(file))
     assert refused.code == 2
@@ -146,9 +149,9 @@ async def test_the_user_is_asked_before_orders_are_placed_again(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
     file = commands.folder.parent / f"{batch}.jsonl"
-    file.write_text(order("a"))
+    file.write_text(order(batch, "a"))
     assert (await commands.run("swarm", "run", str(file))).code == 0
-    file.write_text(order("a") + order("b"))
+    file.write_text(order(batch, "a") + order(batch, "b"))
     async with commands.in_terminal("swarm", "run", str(file)) as terminal:
         await terminal.shows("Place them again? [y/N]")
         terminal.type("n\n")

@@ -175,7 +175,13 @@ def quote(desk: Desk) -> Reply:
 def _noted(desk: Desk) -> str:
     """Repeat the details that were taken from the last message, so that the customer can correct them."""
     taken = [f"{name.replace('_', ' ')} {value}" for name, value in desk.details.values.items() if name != "card"]
-    return f"Noted: {_joined(taken)}." if taken else "Sure!"
+    noted = f"Noted: {_joined(taken)}." if taken else "Sure!"
+    return f"{noted} {_skipped(desk)}." if desk.details.unknown_words else noted
+
+
+def _skipped(desk: Desk) -> str:
+    """Name words that the desk does not know. One of them may be a misspelled detail, such as a region."""
+    return f"I skipped {', '.join(map(repr, desk.details.unknown_words[:3]))}"
 
 
 def _continue(desk: Desk) -> Reply:
@@ -193,11 +199,7 @@ def _continue(desk: Desk) -> Reply:
     in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
     if desk.accepts_quote or in_advance or has_effects(desk):
         return _place(desk, desk.quote)
-    skipped = (
-        "I took only the order's details from your message, so please check them.\n"
-        if desk.details.unknown_words
-        else ""
-    )
+    skipped = f"{_skipped(desk)}, so please check this quote.\n" if desk.details.unknown_words else ""
     return Reply(skipped + (_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
 
 
