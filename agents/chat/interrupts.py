@@ -10,7 +10,7 @@ from langgraph.types import Command, Interrupt, StateSnapshot
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.chat.turn import INTERRUPT, Breakpoint, Question, Waits
+from countermand.agents.chat.turn import INTERRUPT, Question, StaticBreakpoint, Waits
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.messages import DescribedTool, describe
 from countermand.saga.model.reports import PendingStep
@@ -48,7 +48,7 @@ def waits_at_breakpoint(state: StateSnapshot) -> Waits:
     if not questions:
         questions.append(_plain_question("Shall I continue?"))
     checkpoints = [get_checkpoint_id(each.config) or "" for each in states]
-    return Waits(breakpoint=Breakpoint(checkpoints=tuple(checkpoints), questions=tuple(questions)))
+    return Waits(breakpoint=StaticBreakpoint(checkpoints=tuple(checkpoints), questions=tuple(questions)))
 
 
 def _with_subgraphs(state: StateSnapshot) -> Iterator[StateSnapshot]:

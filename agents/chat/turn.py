@@ -108,7 +108,7 @@ class Question(Frozen):
     args: JsonObject
 
 
-class Breakpoint(Frozen):
+class StaticBreakpoint(Frozen):
     """A stop at a static breakpoint. ``checkpoints`` identifies it: those of the graph and its stopped subgraphs."""
 
     checkpoints: tuple[str, ...]
@@ -128,7 +128,7 @@ class Waits(Frozen):
     approvals: tuple[str, ...] = ()
     pending: tuple[PendingStep, ...] = ()
     questions: dict[str, tuple[Question, ...]] = Field(default={})
-    breakpoint: Breakpoint | None = None
+    breakpoint: StaticBreakpoint | None = None
 
 
 class RunInput(Frozen):
@@ -221,7 +221,7 @@ class GraphTurn(ApplicationSaga):
         # The task that starts the runs of the current turn.
         self._running: asyncio.Task[None] | None = None
         self._requests = 0
-        self._passed_breakpoint: Breakpoint | None = None
+        self._passed_breakpoint: StaticBreakpoint | None = None
         self._held_since: datetime | None = None
         self._outage: _ModelOutage | None = None
         self._model_wait: LineWait | None = None
@@ -457,7 +457,7 @@ class GraphTurn(ApplicationSaga):
             return False
         return True
 
-    async def _pass_breakpoint(self, stop: Breakpoint) -> None:
+    async def _pass_breakpoint(self, stop: StaticBreakpoint) -> None:
         """Wait until all questions are granted. A graph can't skip one of its calls, so any refusal ends the saga."""
         # A run may be lost after this breakpoint and before its next checkpoint. Its calls may have been made by then.
         if stop == self._passed_breakpoint or not self._may_ask():

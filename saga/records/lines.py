@@ -230,20 +230,16 @@ def _default_summary(step: RecordedStep) -> str:
 
 def _short_values(value: JsonValue) -> Iterator[str]:
     """Yield the short texts and the numbers at any depth of some arguments, except for ids."""
-    match value:
-        case dict():
-            for name, item in value.items():
-                if not _is_named_like_id(name):
-                    yield from _short_values(item)
-        case list():
-            for item in value:
+    if isinstance(value, dict):
+        for name, item in value.items():
+            if not _is_named_like_id(name):
                 yield from _short_values(item)
-        case bool() | None:
-            pass
-        case _ if len(str(value)) <= _LONGEST_VALUE:
-            yield str(value)
-        case _:
-            pass
+    elif isinstance(value, list):
+        for item in value:
+            yield from _short_values(item)
+    # Not ``isinstance``, for which a bool is an int.
+    elif type(value) in {str, int, float} and len(str(value)) <= _LONGEST_VALUE:
+        yield str(value)
 
 
 def _is_named_like_id(field: str) -> bool:

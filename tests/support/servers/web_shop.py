@@ -3,16 +3,18 @@
 import json
 import uuid
 from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 
 import httpx2
 import pytest
 from pydantic import JsonValue
 
-from countermand import Policy
+from countermand import Countermand, Policy
+from countermand.agents import ServedGraph
 from countermand.agents.chat.session_state import TurnTicket
 from tests.support.servers.callers import EVERYONE, access_for, bearer
-from tests.support.servers.web_servers import Served, with_policy
+from tests.support.servers.web_servers import Served, serve, with_policy
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,19 @@ class Shop:
     async def post(self, path: str, body: JsonValue, caller: str = "customer-own", *, key: str = "") -> httpx2.Response:
         keyed = {"idempotency-key": key} if key else {}
         return await self.http.post(path, json=body, headers={**bearer(caller), **keyed})
+
+    @asynccontextmanager
+    async def serving(
+        self, sagas: Countermand, graph: ServedGraph, *, users_answer: bool = False
+    ) -> AsyncGenerator["Shop"]:
+        """Another server for the same users, with an application's own graph."""
+        site = self.served.site
+        chat = replace(site.template, client=await sagas.client(), task_queue=sagas.task_queue, graph=graph, model="")
+        async with (
+            serve(replace(site, template=chat, users_answer=users_answer)) as url,
+            httpx2.AsyncClient(base_url=url, timeout=60) as http,
+        ):
+            yield replace(self, http=http)
 
     async def say(self, session: str, text: str, caller: str = "customer-own", *, wait: bool = True) -> str:
         """Returns the turn's saga."""

@@ -84,6 +84,7 @@ function introduction({ agent, tool, cost }) {
 export function approvalForm(request, subjects) {
   const mayDecide = may("approve") || (app.me.answers && request.rule === "interrupt" && !request.requester);
   const label = isQuestion(request) ? "Answer" : "Reason";
+  const placeholder = isQuestion(request) ? "Your answer" : "Reason (optional)";
   const decide = async (event, granted) => {
     const form = event.target.closest("form");
     const buttons = [...form.querySelectorAll("button")];
@@ -111,7 +112,7 @@ export function approvalForm(request, subjects) {
       h(
         "div",
         { class: "decide" },
-        h("input", { name: "reason", "aria-label": label, placeholder: isQuestion(request) ? "Your answer" : "Reason (optional)", maxlength: 1000 }),
+        h("input", { name: "reason", "aria-label": label, placeholder, maxlength: 1000 }),
         h("button", { type: "button", onclick: (event) => decide(event, false) }, "Refuse"),
         request.requester !== app.me.name &&
           h("button", { type: "button", class: "main", onclick: (event) => decide(event, true) }, "Approve"),

@@ -3,7 +3,7 @@
 import json
 import uuid
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import httpx2
@@ -15,7 +15,6 @@ from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.servers import until
 from tests.support.own_graphs import Desk, simulated_settings
 from tests.support.servers.callers import bearer
-from tests.support.servers.web_servers import serve
 from tests.support.servers.web_shop import Shop
 
 
@@ -56,15 +55,8 @@ async def agency(shop: Shop, tmp_path_factory: pytest.TempPathFactory) -> AsyncG
     async with Countermand(desk.book, name=uuid.uuid4().hex, settings=settings) as sagas:
         agent = desk.agent("book:flight", interrupt_before=["tools"])
         served = sagas.serve(sagas.wrap(agent, policy=Policy(approvals={"book": "always"})), name="travel")
-        site = shop.served.site
-        template = replace(
-            site.template, client=await sagas.client(), task_queue=sagas.task_queue, graph=served, model=""
-        )
-        async with (
-            serve(replace(site, template=template, users_answer=True)) as url,
-            httpx2.AsyncClient(base_url=url, timeout=60) as http,
-        ):
-            yield Agency(replace(shop, http=http), sagas, desk)
+        async with shop.serving(sagas, served, users_answer=True) as page:
+            yield Agency(page, sagas, desk)
 
 
 async def test_a_customer_answers_their_own_graph_but_not_its_policy_and_sees_a_later_revocation(
