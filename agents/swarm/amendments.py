@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from pathlib import PurePath
 from typing import NamedTuple, Self
 
+from pydantic import ValidationError
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.agents.chat.ending import Ending
@@ -205,7 +206,8 @@ async def find_duplicates(
     records = records_of(client)
     others = await _batches_to_compare(client, tenant, has_records=await records.has_database())
     for other_id in sorted(others - {batch_id}):
-        with suppress(NoSuchSwarm):
+        # A batch of 0.4 can't be read. It starts no more lines either.
+        with suppress(NoSuchSwarm, ValidationError):
             placed = _requests_that_may_be_placed(await read_snapshot(client, other_id))
             if same := tuple(line for request, line in new.items() if request in placed):
                 return DuplicateLines(other_id, same)

@@ -5,7 +5,7 @@ from collections import deque
 from contextlib import aclosing
 from typing import NamedTuple
 
-from pydantic import JsonValue
+from pydantic import JsonValue, ValidationError
 from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand.agents.swarm import client as swarms
@@ -38,7 +38,8 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
     async def describe(batch: str) -> JsonObject | None:
         try:
             status = await swarms.status(client, batch)
-        except NoSuchSwarm:
+        except (NoSuchSwarm, ValidationError):
+            # Temporal keeps the batches of 0.4 for some days after an upgrade. They can't be read, but others can.
             return None
         return {**_status(status), "live": running[batch]}
 
