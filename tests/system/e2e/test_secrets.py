@@ -24,6 +24,7 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
+from countermand.cache.deltas import apply_delta
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
@@ -160,13 +161,21 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
     envelope = Envelope(cipher=load_cipher(folder))
     assert envelope.cipher is not None
     with closing(sqlite3.connect(folder / "checkpoints.db")) as database:
-        saved = database.execute("SELECT body, checkpoint, namespace, thread FROM thread_checkpoints").fetchall()
+        saved = database.execute(
+            "SELECT body, base, checkpoint, namespace, thread FROM thread_checkpoints ORDER BY checkpoint DESC"
+        )
+        # The newest come first, since a delta needs its base.
+        states: dict[tuple[str, ...], bytes] = {}
+        for body, base, checkpoint, namespace, thread in saved:
+            row = (checkpoint, namespace, thread)
+            if base is None:
+                states[row] = envelope.open(body, Place("", "checkpoint", row))
+            else:
+                delta = envelope.open(body, Place("", "checkpoint", (base, *row)))
+                states[row] = apply_delta(delta, states[base, namespace, thread])
         writes = database.execute("SELECT body, checkpoint, namespace, path, place, task, thread FROM thread_writes")
-        in_database = [
-            envelope.open(body, Place("", kind, tuple(key)))
-            for kind, rows in (("checkpoint", saved), ("task's write", writes))
-            for body, *key in rows
-        ]
+        written = [envelope.open(body, Place("", "task's write", tuple(key))) for body, *key in writes]
+    in_database = [*states.values(), *written]
     snapshots: list[Any] = []
     async with Redis.from_url(redis_url) as redis:
         keys: list[bytes] = [key async for key in redis.scan_iter("*:checkpoint")]

@@ -1,4 +1,4 @@
-"""A customer answers their graph's questions, and sees what becomes of their order."""
+"""A customer answers their graph's questions, and sees the outcome of their order."""
 
 import json
 import uuid
@@ -40,7 +40,7 @@ class Agency:
 
 
 async def ended_turns(events: httpx2.Response) -> AsyncGenerator[dict[str, Any]]:
-    """Yield the first turn each time that the page is told of it, once it has ended."""
+    """Yield the first turn each time that it is sent to the page, once it has ended."""
     async for line in events.aiter_lines():
         if line.startswith("data: "):
             event = json.loads(line.removeprefix("data: "))
