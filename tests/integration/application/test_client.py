@@ -75,7 +75,8 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
     await until(lambda: revoked_among(temporal_local, [saga_id]))
 
     assert LENT == []
-    assert "(lent twice). Undone: lend_title" in run()[1]
+    # The operator's reason is for the audit log. A model could repeat it to the customer.
+    assert "(it was undone on request). Undone: lend_title" in run()[1]
     *_, before_the_call, _ = graph.get_state_history(THREAD)
     with pytest.raises(SagaRolledBack, match="lent twice"), sagas.transaction():
         graph.invoke(None, before_the_call.config)
@@ -127,7 +128,7 @@ def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Counte
     sagas.revoke(chat.say("Dune").saga.id, by="grace", reason="lent twice")
 
     assert LENT == []
-    assert "Rolled back: lent twice" in chat.say("Do I have it?").text
+    assert "Rolled back: it was undone on request" in chat.say("Do I have it?").text
 
 
 async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
