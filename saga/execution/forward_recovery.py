@@ -328,7 +328,8 @@ class ForwardRecovery:
         if time_left <= timedelta() or (retry_after is not None and retry_after > time_left):
             return None
         if retry_after is not None:
-            return retry_after
+            # It is only a minimum. Say an overloaded provider always asks for no pause: it would get hundreds of calls.
+            return max(retry_after, min(pause, time_left))
 
         # A round falls on each moment at which the decision can change.
         moments = (self._resend_from, self._may_land_until, self._callers_deadline)

@@ -25,6 +25,7 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     StepContext,
+    ToolUnavailable,
     compensable,
     read_only,
     restorable,
@@ -99,6 +100,25 @@ def test_a_key_outlasts_more_than_three_failures(sagas: Countermand, api: FlakyA
 
     assert state_after(sagas, agent_with(api.tool("key"), "a")) is SagaState.COMMITTED
     assert api.drain() == {"a": 1}
+
+
+def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand) -> None:
+    requests: list[str] = []
+
+    def undo(call_key: str) -> None:
+        del call_key
+
+    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    def overloaded(what: str) -> str:
+        """Ask for a retry at once."""
+        requests.append(what)
+        raise ToolUnavailable("503", retry_after=timedelta(milliseconds=1))
+
+    state = state_after(impatient, create_agent(Scripted(script=["overloaded:a"]), [overloaded]))
+
+    assert state is SagaState.COMPENSATED
+    # The pauses are about 0.2, 0.4 and 0.8 seconds, and then the rest of the deadline.
+    assert 3 <= len(requests) <= 5
 
 
 @pytest.mark.parametrize("fault", ["refused", "429"])
