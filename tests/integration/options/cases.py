@@ -224,7 +224,9 @@ _EXECUTION = [
 ]
 
 _GUARANTEES = [
-    not_for_reads("guarantees.idempotent", True, "tool:down", calls("down", "down", "down")),
+    not_for_reads(
+        "guarantees.idempotent", True, "tool:down", calls("down", "down", "down"), given={"execution.max_attempts": 3}
+    ),
     not_for_reads("guarantees.single_write", True, "tool:busy", calls("busy", "busy")),
     not_for_reads(
         "guarantees.late_calls_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT
