@@ -305,8 +305,9 @@ _KEYWORDS = [
     not_for_reads(
         "alternatives",
         ["what"],
-        "tool:refused, tool:b",
-        leaves("b"),
+        # Without the earlier write, the last call would be a correction, which needs no option.
+        "hold:a, tool:refused, tool:b",
+        leaves("a", "b"),
         no_subject={"plan": "it ends at a refusal", "own_workflow": "its code decides what follows a refusal"},
     ),
     Case(
