@@ -53,6 +53,7 @@ from countermand.cache.values import Context, ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.requests import if_found, read_start_input
 from countermand.saga.model.in_workflow import cancel_workflow, uninterrupted, workflow_logger
+from countermand.saga.model.local_activities import attempt_timeout, run_local_activity
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
@@ -202,9 +203,7 @@ async def add_late_reports(late: LateReports) -> ContextRef | None:
 
 async def _in_store(name: str, args: list[object], result_type: Any) -> Any:  # noqa: ANN401 - of that type
     """Run one of ``ContextActivities`` as a local activity, whose large arguments stay out of the history."""
-    return await workflow.execute_local_activity(
-        name, args=args, result_type=result_type, start_to_close_timeout=_STORE_TIMEOUT
-    )
+    return await run_local_activity(name, *args, result_type=result_type)
 
 
 # How a context changes: by a turn, by an edit, and by a rollback that ends after its turn.
@@ -269,6 +268,7 @@ class ContextActivities:
     store: ConversationStore
 
     @activity.defn(name="open_turn")
+    @attempt_timeout(_STORE_TIMEOUT)
     async def open_turn(self, request: TurnRequest) -> TurnInput:
         """Return the start input of a turn. For an edited message, cut its conversation back first."""
         message = request.message
@@ -313,6 +313,7 @@ class ContextActivities:
         return turn.model_copy(update=continued)
 
     @activity.defn(name="keep_turn")
+    @attempt_timeout(_STORE_TIMEOUT)
     async def keep_turn(self, turn: TurnInput, result: TurnResult) -> ContextRef | None:
         """Add a turn to its conversation, and return the new context."""
         conversation = await self._read(turn.session or "", turn.principal.tenant, turn.context)
@@ -328,6 +329,7 @@ class ContextActivities:
         return await self._write(conversation)
 
     @activity.defn(name="add_settlements")
+    @attempt_timeout(_STORE_TIMEOUT)
     async def add_settlements(self, late: LateReports) -> ContextRef | None:
         """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
         conversation = await self._read(late.session, late.tenant, late.context)

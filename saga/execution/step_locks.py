@@ -30,6 +30,7 @@ from countermand.saga.locks.table import Answer, Release, Request
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepId, saga_id_of
 from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
+from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
 from countermand.saga.model.reports import Compensation, LockWait
 from countermand.saga.model.tool import ToolSpec
@@ -44,7 +45,6 @@ _ASK_AGAIN = timedelta(seconds=2)
 So a queue that moves gets no such requests, and one that stalls gets about as many as its first waiter sends.
 """
 
-_REQUEST_TIMEOUT = timedelta(seconds=10)
 _REQUEST_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=5)
 
 _FIND_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
@@ -248,12 +248,13 @@ def _check_granted(answer: Answer, call: StepContext, within: timedelta) -> None
 async def _send_request(shard: str, request: Request, step_no: int, *, is_only: bool) -> Answer:
     """Ask a table for locks. If it can't be reached, the request counts as waiting, and so is sent again later."""
     try:
-        return await workflow.execute_local_activity(
+        return await run_local_activity(
             REQUEST_LOCKS,
-            args=[shard, request, is_only],
+            shard,
+            request,
+            is_only,
             result_type=Answer,
             activity_id=f"{LOCK}{step_no}",
-            start_to_close_timeout=_REQUEST_TIMEOUT,
             retry_policy=_REQUEST_RETRIES,
         )
     except FailureError as error:
@@ -269,12 +270,7 @@ async def _release(shard: str, release: Release) -> None:
     except FailureError:
         # If the workflow can't be started either, a waiter releases the locks once this saga has ended.
         with suppress(FailureError):
-            await workflow.execute_local_activity(
-                RELEASE_LOCKS,
-                args=[shard, release],
-                start_to_close_timeout=_REQUEST_TIMEOUT,
-                retry_policy=_REQUEST_RETRIES,
-            )
+            await run_local_activity(RELEASE_LOCKS, shard, release, retry_policy=_REQUEST_RETRIES)
 
 
 # ``once_per`` in a workflow: whether a call was made before, by this saga or by another.

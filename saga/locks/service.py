@@ -44,6 +44,7 @@ from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
 from countermand.saga.locks.table import Answer, LockTable, Release, Request
 from countermand.saga.model.in_workflow import recorded_answer, workflow_logger
+from countermand.saga.model.local_activities import attempt_timeout, run_local_activity
 from countermand.saga.model.locks import Wait, loses_deadlock
 
 LOCKS = "countermand/locks"
@@ -63,6 +64,7 @@ _MAX_EVENTS = 300
 
 REQUEST_LOCKS = "countermand.request_locks"
 
+_ATTEMPT_TIMEOUT = timedelta(seconds=10)
 _TASK_TIMEOUT = timedelta(seconds=5)
 
 _NOT_LAST = {WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.CONTINUED_AS_NEW}
@@ -211,10 +213,9 @@ class LocksWorkflow:
 
 async def _recover_table() -> LockTable:
     """Fetch the table of this workflow's last run that had one. Retried without a limit: no lock works without it."""
-    return await workflow.execute_local_activity(
+    return await run_local_activity(
         LAST_TABLE,
         result_type=LockTable,
-        start_to_close_timeout=timedelta(seconds=10),
         retry_policy=RetryPolicy(timedelta(milliseconds=20), maximum_interval=timedelta(seconds=10)),
         local_retry_threshold=timedelta(seconds=1),
     )
@@ -260,6 +261,7 @@ class LockService:
                 await asyncio.gather(stopped.worker.shutdown(), stopped.running)
 
     @activity.defn(name=REQUEST_LOCKS)
+    @attempt_timeout(_ATTEMPT_TIMEOUT)
     async def request(self, shard: str, request: Request, is_only: bool) -> Answer:
         """Request locks, and find out whether the request has to give way in a deadlock.
 
@@ -297,6 +299,7 @@ class LockService:
                 await self.release(shard, Release(keys=(hold.id,), at=hold.at))
 
     @activity.defn(name=RELEASE_LOCKS)
+    @attempt_timeout(_ATTEMPT_TIMEOUT)
     async def release(self, shard: str, release: Release) -> None:
         """Send a release, and start its workflow if that is closed."""
         client = self._ensure_worker(activity.client())
@@ -358,6 +361,7 @@ async def _waits(client: Client) -> list[Wait]:
 
 
 @activity.defn(name=LAST_TABLE)
+@attempt_timeout(_ATTEMPT_TIMEOUT)
 async def _last_table() -> LockTable:
     """The table of this workflow's last run that had one; a new table if there was none.
 
