@@ -15,10 +15,10 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
 
-help: ## show this list
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
+help:
+	@grep -hE '^([a-z-]+:.*## |##@ )' $(MAKEFILE_LIST) | sed -e 's/^[a-z]/  &/' -e 's/:.*## /\t/' -e 's/^##@ //' | expand -t 21
 
 .venv/.created:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "countermand needs Python 3.11 or newer: make PYTHON=/path/to/python3.11")'
@@ -48,6 +48,8 @@ $(DEV): requirements/dev.txt $(RUN)
 	@$(BYTECODE)
 	@touch $@
 
+##@ Every day
+
 setup: $(DEV) ## set up .venv with everything that development needs
 
 # The exit codes 3 to 8 say how a conversation ended (docs/reference/cli.md). They are not errors of make.
@@ -62,17 +64,34 @@ chat: $(RUN) ## chat with the four agents of the order desk (starts its own serv
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
 	@$(RECORDED) $(BIN)/countermand web
 
-# Servers of its own, because running ones have a worker without these toolsets.
-chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_APP=order_desk.simulated_accounts:SIMULATED \
-	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
-
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
 TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300
 
 test: $(DEV) ## the unit tests, generated programs, and the smoke tests on real servers (2 to 3 minutes)
 	$(BIN)/python $(TEST) -m smoke tests/integration tests/unit
+
+unit: $(DEV) ## the tests that need no server (seconds)
+	@$(BIN)/python -m pytest -q -n 2 --dist loadfile tests/unit
+
+fmt: $(DEV) ## format, and fix what ruff can fix
+	$(BIN)/ruff format .
+	$(BIN)/ruff check --fix .
+
+check: lint types contracts ## run the static checks: lint, types and import contracts
+
+##@ More checks and tests (.ci/run is the gate)
+
+lint: $(DEV) ## check rules and format with ruff
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check .
+
+types: $(DEV) ## check types with basedpyright
+	$(BIN)/basedpyright
+
+contracts: $(DEV) ## check which packages may import which, and that the dependencies are those that the code imports
+	$(BIN)/lint-imports
+	$(BIN)/deptry .
 
 test-integration: $(DEV) ## the gate's other integration tests
 	$(BIN)/python $(TEST) -m "not smoke and not nightly" tests/integration
@@ -82,9 +101,6 @@ coverage: $(DEV) ## the branch coverage of saga, agents, tools and cache in the 
 	$(BIN)/coverage run $(TEST) tests/integration tests/unit
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
-
-unit: $(DEV) ## the tests that need no server (seconds)
-	@$(BIN)/python -m pytest -q -n 2 --dist loadfile tests/unit
 
 system-programs: $(DEV) ## install the system tier's programs from conda-forge, and as root from Debian
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
@@ -116,6 +132,13 @@ test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \
 	OPENAI_API_KEY=$${OPENAI_API_KEY:-none} $(BIN)/python -m pytest -qs tests/live/orders.py
 
+# Servers of its own, because running ones have a worker without these toolsets.
+chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
+	@COUNTERMAND_APP=order_desk.simulated_accounts:SIMULATED \
+	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
+
+##@ Long searches for faults
+
 simulate: $(DEV) ## 100,000 simulated sagas with random faults (two hours on two cores)
 	$(BIN)/python -m pytest -n auto --full tests/integration/simulation/test_simulation.py
 
@@ -134,23 +157,14 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
 	$(BIN)/python -m tests.protocol --full --write docs/concepts/protocol.md
 
+##@ Releases and maintenance
+
 freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.5
 	$(BIN)/python -m tests.integration.compatibility.record \
 		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.5))
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (needs an idle machine)
 	$(BIN)/python benchmarks/report.py
-
-lint: $(DEV) ## check rules and format with ruff
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
-
-types: $(DEV) ## check types with basedpyright
-	$(BIN)/basedpyright
-
-contracts: $(DEV) ## check which packages may import which, and that the dependencies are those that the code imports
-	$(BIN)/lint-imports
-	$(BIN)/deptry .
 
 $(DOCS): requirements/docs.txt $(RUN)
 	@$(INSTALL) --require-hashes -r requirements/docs.txt
@@ -163,10 +177,6 @@ docs: $(DOCS) ## build the documentation site in build/site
 	@$(BIN)/python -m docs.reference.generate build/docs/docs/reference
 	@$(BIN)/zensical build --clean --strict
 	@cp -R build/docs/. build/site
-
-fmt: $(DEV) ## format, and fix what ruff can fix
-	$(BIN)/ruff format .
-	$(BIN)/ruff check --fix .
 
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
 	--no-emit-find-links --no-header --no-annotate --no-emit-package countermand $(if $(UPGRADE),--upgrade)

@@ -43,7 +43,7 @@ nav:
   - Guides:
       - docs/guides/own-graph.md
       - docs/guides/restorable.md
-      - docs/guides/take-back.md
+      - docs/guides/revoke.md
       - docs/guides/not-twice.md
       - docs/guides/approvals.md
       - docs/guides/replay.md
@@ -60,7 +60,7 @@ nav:
       - docs/guides/chat-servers.md
       - docs/guides/agent-server.md
       - docs/guides/served-graphs.md
-      - docs/guides/swarm.md
+      - docs/guides/batches.md
       - docs/guides/agents.md
       - docs/guides/python.md
       - docs/guides/temporal-workflows.md
@@ -84,6 +84,7 @@ nav:
       - examples/supervisor/README.md
       - examples/against_test_mode.md
   - Errors: docs/errors.md
+  - Glossary: docs/glossary.md
   - Known limits: docs/limits.md
   - Concepts:
       - docs/concepts/architecture.md

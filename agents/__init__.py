@@ -1,6 +1,8 @@
 """Agents: wrapped graphs, teams, models, conversations and batches.
 
 The public names here are optional tools and middleware for a graph, and the results of turns.
+
+May import ``tools`` and the layers below it.
 """
 
 from countermand._imports import exports

@@ -4,8 +4,8 @@ Every model call sends the whole conversation, so one message that a provider re
 turn that is rolled back may end on a call without a result, for example, and our report of the rollback is a second AI
 message in a row. ``refuse_open_calls`` repairs the first case, and ``provider_messages`` the second.
 
-This module also marks the *notices* that Countermand adds to a conversation, and keeps a transcript within its size.
-An *edit* is a user's change of an earlier message, which *withdraws* that message's turn and all later ones.
+This module also marks the notices that Countermand adds to a conversation, and limits the size of a transcript. When a
+user edits an earlier message, that turn and all later ones are withdrawn.
 """
 
 import re
@@ -25,7 +25,7 @@ from langchain_core.messages import (
 from pydantic import Field, PlainSerializer, TypeAdapter
 
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 MessageT = TypeVar("MessageT", bound=BaseMessage)
 
@@ -56,7 +56,7 @@ MAX_RESULT = 20_000
 Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
 
 
-class Notice(StrEnum):
+class NoticeKind(StrEnum):
     """The kinds of messages that Countermand writes in the name of the user or the model.
 
     Attributes:
@@ -78,32 +78,32 @@ _NOTICE = "countermand_notice"
 """The key in a message's ``additional_kwargs``; providers don't receive it."""
 
 
-def as_notice(message: MessageT, notice: Notice) -> MessageT:
+def as_notice(message: MessageT, notice: NoticeKind) -> MessageT:
     """Mark a message as written by Countermand."""
     return message.model_copy(update={"additional_kwargs": {**message.additional_kwargs, _NOTICE: notice.value}})
 
 
-def is_notice(message: BaseMessage, notice: Notice) -> bool:
+def is_notice(message: BaseMessage, notice: NoticeKind) -> bool:
     """Return True if a message is marked as a notice of the given kind."""
     return message.additional_kwargs.get(_NOTICE) == notice
 
 
 def is_any_notice(message: BaseMessage) -> bool:
     """Return True if Countermand has written a message, and not the user or the model."""
-    return any(is_notice(message, notice) for notice in Notice)
+    return any(is_notice(message, notice) for notice in NoticeKind)
 
 
 _REMINDERS = "countermand_reminders"
-"""The key in an answer's ``response_metadata``."""
+"""The key in a message's ``response_metadata``."""
 
 
-def with_reminders(answer: AIMessage, reminders: int) -> AIMessage:
-    """Mark an answer with the number of premature answers that came before it, and that a reminder has dropped."""
-    return answer.model_copy(update={"response_metadata": {**answer.response_metadata, _REMINDERS: reminders}})
+def with_reminders(response: AIMessage, reminders: int) -> AIMessage:
+    """Mark a response with the number of premature responses that reminders discarded before it."""
+    return response.model_copy(update={"response_metadata": {**response.response_metadata, _REMINDERS: reminders}})
 
 
 def reminders_before(message: BaseMessage) -> int:
-    """The number of reminders that it took to get an answer; 0 for any other message."""
+    """The number of reminders that it took to get a response; 0 for any other message."""
     return message.response_metadata.get(_REMINDERS, 0)
 
 
@@ -129,10 +129,10 @@ def open_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
     because some servers number the calls of every message from 0.
     """
     unanswered: list[ToolCall] = []
-    for place, message in enumerate(messages):
+    for index, message in enumerate(messages):
         if not isinstance(message, AIMessage):
             continue
-        results_left = _count_leading_results(messages[place + 1 :])
+        results_left = _count_leading_results(messages[index + 1 :])
         for call in message.tool_calls:
             call_id = call["id"] or ""
             if results_left[call_id] == 0:
@@ -253,8 +253,8 @@ def cut_text(text: str, longest: int) -> str:
 def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
     """Return the indexes of the messages that the user wrote; each of them starts a turn."""
     return [
-        place
-        for place, message in enumerate(context)
+        index
+        for index, message in enumerate(context)
         if isinstance(message, HumanMessage) and not is_any_notice(message)
     ]
 
@@ -282,7 +282,7 @@ def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
 # What a conversation keeps of the messages that an edit has withdrawn: the effects that remain.
 
 
-class WithdrawnEffect(Frozen):
+class WithdrawnEffect(FrozenModel):
     """A step of a withdrawn message that is in effect, or may be."""
 
     saga: str
@@ -291,14 +291,14 @@ class WithdrawnEffect(Frozen):
     undo: str = Field(description="What its undo does; empty if the edit can't undo it.")
 
 
-class Withdrawn(Frozen):
+class WithdrawnTurns(FrozenModel):
     """The turns that an edit removed (``first`` and later), and their effects that were not undone."""
 
     first: int
     remains: tuple[WithdrawnEffect, ...] = ()
 
 
-def edit_notices(withdrawn: Withdrawn, late_notices: Sequence[AnyMessage]) -> list[AnyMessage]:
+def edit_notices(withdrawn: WithdrawnTurns, late_notices: Sequence[AnyMessage]) -> list[AnyMessage]:
     """Return the messages that replace the turns which an edit has withdrawn.
 
     They are the notices of rollbacks that ended after their turns, and a list of the effects that could not be undone.
@@ -308,7 +308,7 @@ def edit_notices(withdrawn: Withdrawn, late_notices: Sequence[AnyMessage]) -> li
         calls = "".join(f"\n- {effect.tool} {effect.args}, in {effect.saga}" for effect in withdrawn.remains)
         text = f"These calls could not be undone. They remain in effect, and must not be made again unasked:{calls}"
         # This is an AI message, because the policy trusts any value in a user's message, and these came from a model.
-        notices.append(as_notice(AIMessage(text), Notice.EDIT))
+        notices.append(as_notice(AIMessage(text), NoticeKind.EDIT))
     if not notices:
         return []
-    return [as_notice(HumanMessage(_QUESTION), Notice.EDIT), *notices]
+    return [as_notice(HumanMessage(_QUESTION), NoticeKind.EDIT), *notices]

@@ -9,10 +9,10 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, StepContext, ToolRefused
-from countermand.saga.model.keys import parse_key, saga_digest
-from countermand.saga.model.options import Guarantees
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
-from countermand.tools.decorator import compensable
+from countermand.saga.model.idempotency_keys import parse_key, saga_digest
+from countermand.saga.model.tool_options import Guarantees
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
+from countermand.tools.decorators import compensable
 
 TAKEN = "taken.example.com"
 """A hostname with an existing record, so that the third step is refused permanently."""
@@ -24,13 +24,13 @@ _answered: dict[tuple[str, int], float] = {}
 """When the provider answered each call, by idempotency key."""
 
 
-class Order(Frozen):
+class Order(FrozenModel):
     """The order of a step."""
 
     order: str
 
 
-class Made(Frozen):
+class Made(FrozenModel):
     """The resource that a step created."""
 
     id: str
@@ -99,14 +99,14 @@ def undo_ms(saga: str) -> float:
 # -- the same as tools -------------------------------------------------------------------------------------------------
 
 
-async def _no_probe(_call: StepContext, _args: Order) -> Probed[Made]:
+async def _no_probe(_call: StepContext, _args: Order) -> ProbeResult[Made]:
     """Never called, since no step ends as unknown."""
-    return Probed(ProbeAnswer.UNKNOWN)
+    return ProbeResult(ProbeAnswer.UNKNOWN)
 
 
-async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> Undone:
+async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
     await void(call.step_key, call.key)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
 @compensable(
@@ -120,9 +120,9 @@ async def bench_pay(call: StepContext, args: Order) -> Made:
     return await pay(call.key, args.order)
 
 
-async def _undo_provision(call: StepContext, _args: Order, _result: Made | None) -> Undone:
+async def _undo_provision(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
     await terminate(call.step_key, call.key)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
 @compensable(
@@ -136,9 +136,9 @@ async def bench_provision(call: StepContext, args: Order) -> Made:
     return await provision(call.key, args.order)
 
 
-async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> Undone:
+async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
     await unregister(call.step_key, call.key)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
 @compensable(

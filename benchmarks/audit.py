@@ -19,9 +19,9 @@ from rich.table import Table
 
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import (
+    AuditEntry,
     CloseEntry,
     DecisionEntry,
-    Entry,
     OutcomeEntry,
     StepEntry,
     VerdictEntry,
@@ -31,7 +31,7 @@ from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, re
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
 from countermand.saga.audit.verify import verify
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Effect, Frozen, Outcome
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel
 
 SIZES = (100, 1_000, 10_000, 100_000)
 QUICK_SIZES = SIZES[:2]
@@ -40,7 +40,7 @@ SAMPLES = 100
 app = App(help="Measure the audit log at 100, 1,000, 10,000 and 100,000 receipts (some five minutes).")
 
 
-class Row(Frozen):
+class Row(FrozenModel):
     """The figures at one size; append durations are those of the last hundred appends."""
 
     receipts: int
@@ -106,10 +106,10 @@ def row_at(folder: Path, times: list[float]) -> Row:
     )
 
 
-def order(saga_id: str) -> list[Entry]:
+def order(saga_id: str) -> list[AuditEntry]:
     """The entries of an order with three tool calls."""
     now = datetime.now(UTC)
-    entries: list[Entry] = [
+    entries: list[AuditEntry] = [
         DecisionEntry(seq=1, time=now, actor="agent:order", model="stub", prompt=digest(f"order {saga_id}"))
     ]
     for no, tool in enumerate(("authorize_payment", "reserve_stock", "provision_cluster"), start=1):
@@ -126,11 +126,11 @@ def order(saga_id: str) -> list[Entry]:
                 step_no=no,
                 key=key,
                 tool=tool,
-                effect=Effect.COMPENSABLE,
+                effect=EffectKind.COMPENSABLE,
                 args=args,
             ),
             OutcomeEntry(
-                seq=seq + 2, time=now, actor="executor", step_no=no, key=key, outcome=Outcome.DONE, result=args
+                seq=seq + 2, time=now, actor="executor", step_no=no, key=key, outcome=CallOutcome.DONE, result=args
             ),
         ]
     return [*entries, CloseEntry(seq=len(entries) + 1, time=now, actor="executor", state=SagaState.COMMITTED)]

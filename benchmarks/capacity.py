@@ -22,13 +22,13 @@ from temporalio.client import Client, WorkflowHistory
 from temporalio.service import RPCError
 
 from countermand import Limit, Money, compensable
-from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.locks.service import LocksWorkflow, shard_of
-from countermand.saga.locks.table import Release, Request
-from countermand.saga.model.retries import APPEND
-from countermand.saga.policy.daily_limits import LimitsInput, Reservation, reserve
+from countermand.saga.locks.table import LockRelease, LockRequest
+from countermand.saga.model.default_timeouts import APPEND
+from countermand.saga.policy.daily_limits import LimitsInput, ReservationRequest, reserve
 from countermand.saga.records.store import prepare
 
 CLIENTS = 8
@@ -71,7 +71,7 @@ async def appends(client: Client, history: WorkflowHistory, log: AuditLog, times
     """Appends of a saga's own entries and record, under other ids."""
     tasks = (event.activity_task_scheduled_event_attributes for event in history.events)
     given = next(task.input.payloads for task in tasks if task.activity_type.name == APPEND)
-    entries, closed = await client.data_converter.decode(given, [SagaEntries, ClosedSaga])
+    entries, closed = await client.data_converter.decode(given, [SagaAuditEntries, ClosedSaga])
     closings = [await prepare(client, closed.model_copy(update={"id": uuid.uuid4().hex})) for _ in range(times)]
 
     def append(number: int) -> Awaitable[object]:
@@ -84,7 +84,9 @@ async def reservations(client: Client, queue: str, times: int) -> float:
     day, price = LimitsInput(tenant="one", day=datetime.now(UTC).date()), Money(amount=1, currency="usd")
     limit, series = Limit(money=Money(amount=10**9, currency="usd")), uuid.uuid4().hex
     return await per_second(
-        lambda no: reserve(client, day, Reservation(key=f"{series}{no}", price=price, limit=limit), task_queue=queue),
+        lambda no: reserve(
+            client, day, ReservationRequest(key=f"{series}{no}", price=price, limit=limit), task_queue=queue
+        ),
         times,
     )
 
@@ -96,9 +98,9 @@ async def locks(client: Client, shard: str, times: int) -> float:
     async def lock(number: int) -> None:
         name, now = str(number), datetime.now(UTC)
         until = now + timedelta(minutes=1)
-        request = Request(id=name, owner=name, workflow_id=name, steps={name: (name,)}, at=now, until=until)
+        request = LockRequest(id=name, owner=name, workflow_id=name, steps={name: (name,)}, at=now, until=until)
         await handle.execute_update(LocksWorkflow.request, request)
-        await handle.signal(LocksWorkflow.release, Release(keys=(name,), at=now))
+        await handle.signal(LocksWorkflow.release, LockRelease(keys=(name,), at=now))
 
     return await per_second(lock, times)
 

@@ -25,7 +25,7 @@ from typing_extensions import override
 
 from countermand import (
     Countermand,
-    Probed,
+    ProbeResult,
     SagaRolledBack,
     SagaState,
     StepContext,
@@ -150,10 +150,10 @@ def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four 
     async def remove_by_key(item: str, call_key: str) -> None:  # noqa: ARG001 - an item has only one key
         await api.send("DELETE", item)
 
-    async def find(item: str) -> str | Probed[Any] | None:
+    async def find(item: str) -> str | ProbeResult[Any] | None:
         parts = await api.send("GET", item)
         if 0 < len(parts) < len(PARTS):
-            return Probed(ProbeAnswer.INCOMPLETE)
+            return ProbeResult(ProbeAnswer.INCOMPLETE)
         return "added" if parts else None
 
     async def read(item: str) -> dict[str, str]:

@@ -23,7 +23,7 @@ from temporalio.client import Client
 from countermand import (
     CountermandPlugin,
     Execution,
-    Frozen,
+    FrozenModel,
     Plan,
     PlannedStep,
     Policy,
@@ -43,7 +43,7 @@ PATIENT = Execution(timeout=timedelta(minutes=2))
 STOCK = Database("BENCHMARK_DATABASE")
 
 
-class Item(Frozen):
+class Item(FrozenModel):
     """A row of the stock."""
 
     no: int

@@ -23,20 +23,20 @@ from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
 
 from countermand.agents.chat.store import ConversationStore
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cache.values import Context, Facts, PutFact
-from countermand.cli.options.listening import listen, serve_app, url_of
-from countermand.runtime.audit_log import open_checkpoints
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.values import PutFactRequest, SessionContext, SessionFacts
+from countermand.cli.options.http_server import listen, serve_app, url_of
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import run_servers
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.users import Permission, Quotas, Role, User, token_hash
-from countermand.servers.sessions import TOOL_RULES
+from countermand.servers.access.users import AuthenticatedUser, Permission, RequestQuotas, UserRole, token_hash
+from countermand.servers.mcp_sessions import TOOL_RULES
 from countermand.settings import Settings
 
 TOKEN = "benchmark-token"  # noqa: S105 - opens nothing but this run
@@ -81,15 +81,15 @@ class NoWorkflow:
         """Return no sessions."""
         return ()
 
-    async def context(self, session: str) -> Context | None:
+    async def context(self, session: str) -> SessionContext | None:
         """Fail, since the cache missed."""
         raise LookupError(session)
 
-    async def facts(self, session: str) -> Facts | None:
+    async def facts(self, session: str) -> SessionFacts | None:
         """Fail, since the benchmark never calls it."""
         raise LookupError(session)
 
-    async def put_fact(self, session: str, put: PutFact) -> None:
+    async def put_fact(self, session: str, put: PutFactRequest) -> None:
         """Fail, since the benchmark never calls it."""
         raise LookupError(session, put)
 
@@ -98,14 +98,14 @@ class NoWorkflow:
         raise LookupError(saga_id)
 
 
-def conversation(kib: int) -> Context:
+def conversation(kib: int) -> SessionContext:
     """A context of about ``kib`` KiB, in messages of half a KiB."""
     words = random.Random(kib)  # noqa: S311 - the same text in every run
     vocabulary = ["".join(words.choices("etaoinshrdlu", k=words.randint(2, 9))) for _ in range(2000)]
     messages: tuple[JsonObject, ...] = tuple(
         {"type": "human", "content": " ".join(words.choices(vocabulary, k=75))} for _ in range(kib * KIB // 512)
     )
-    return Context(tenant="default", session=f"bench-{kib}", version=1, messages=messages)
+    return SessionContext(tenant="default", session=f"bench-{kib}", version=1, messages=messages)
 
 
 async def measure(name: str, kib: int, concurrency: int, count: int, operation: Operation) -> Row:
@@ -128,7 +128,7 @@ async def measure(name: str, kib: int, concurrency: int, count: int, operation: 
     return Row(name, kib, concurrency, took[len(took) // 2] / 1000, took[len(took) * 99 // 100] / 1000, failed)
 
 
-async def measure_redis(connection: Connection, kib: int, concurrency: int, count: int) -> list[Row]:
+async def measure_redis(connection: RedisConnection, kib: int, concurrency: int, count: int) -> list[Row]:
     """Measure bare GET, get and put, without the near cache, so that every get reads from Redis."""
     cache = ContextCache(connection, near_bytes=0)
     context = conversation(kib)
@@ -138,7 +138,7 @@ async def measure_redis(connection: Connection, kib: int, concurrency: int, coun
 
     async def put() -> bool:
         # A new value each time, as in a turn, so that serialization and digest are measured too.
-        fresh = Context(tenant="default", session=ref.session, version=ref.version, messages=context.messages)
+        fresh = SessionContext(tenant="default", session=ref.session, version=ref.version, messages=context.messages)
         return await cache.put(fresh.ref, fresh)
 
     if not stored:
@@ -150,7 +150,7 @@ async def measure_redis(connection: Connection, kib: int, concurrency: int, coun
     ]
 
 
-async def measure_near(connection: Connection, kib: int, count: int) -> Row:
+async def measure_near(connection: RedisConnection, kib: int, count: int) -> Row:
     """Measure reads from the near cache."""
     cache = ContextCache(connection)
     context = conversation(kib)
@@ -171,11 +171,12 @@ def serve(redis_url: str, listener: socket.socket) -> None:
 
     async def until_stopped() -> None:
         # As in ``cache serve``, a slow Redis is no miss.
-        async with Connection(redis_url, ConnectionOptions(budget=1)) as connection:
-            server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection))
+        async with RedisConnection(redis_url, ConnectionOptions(budget=1)) as connection:
+            server = create_server(NoWorkflow(), ContextCache(connection), SessionFeed(connection))
             server.tool(empty)
             access = AccessControl(
-                {token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6)
+                {token_hash(TOKEN): AuthenticatedUser(name="benchmark", role=UserRole.VIEWER)},
+                RequestQuotas(per_minute=10**6),
             )
             async with serve_app(
                 http_config(server, access, {**TOOL_RULES, "empty": Permission.INSPECT}),
@@ -186,7 +187,7 @@ def serve(redis_url: str, listener: socket.socket) -> None:
     asyncio.run(until_stopped())
 
 
-async def measure_mcp(connection: Connection, redis_url: str, kib: int, count: int) -> list[Row]:
+async def measure_mcp(connection: RedisConnection, redis_url: str, kib: int, count: int) -> list[Row]:
     """Measure ``get_context`` and an empty tool in turns over HTTP, from a server in a separate process."""
     context = conversation(kib)
     await ContextCache(connection).put(context.ref, context)
@@ -218,11 +219,14 @@ async def measure_miss(folder: Path, kib: int, count: int) -> Row:
 async def run(count: int) -> list[Row]:
     """Run all measurements on new servers."""
     async with AsyncExitStack() as stack:
-        folder, ports = Path(stack.enter_context(tempfile.TemporaryDirectory())), servers.Ports().with_free_ports()
+        folder, ports = (
+            Path(stack.enter_context(tempfile.TemporaryDirectory())),
+            servers.ServerPorts().with_free_ports(),
+        )
         (folder / "logs").mkdir()
         await stack.enter_async_context(run_servers(servers.valkey(ports, folder)))
         url = f"redis://127.0.0.1:{ports.redis}/0"
-        async with Connection(url) as connection:
+        async with RedisConnection(url) as connection:
             rows = [
                 row
                 for kib in (4, 64)

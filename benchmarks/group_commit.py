@@ -27,7 +27,7 @@ from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, AuditLog, read_heads
 from countermand.saga.audit.verify import verify
-from countermand.saga.records.statements import Closing
+from countermand.saga.records.statements import SagaRecordWrite
 
 PROCESSES, IN_FLIGHT, ROUNDS, SECONDS = 4, 32, 3, 4.0
 
@@ -42,7 +42,7 @@ def append_for_a_while(folder: Path, database: str, in_flight: int) -> int:
         while True:
             name = uuid.uuid4().hex
             terms = frozenset(uuid.uuid4().hex for _ in range(6))
-            record = Closing(saga.model_copy(update={"id": name}), terms, bytes(300), bytes(1500), claims=())
+            record = SagaRecordWrite(saga.model_copy(update={"id": name}), terms, bytes(300), bytes(1500), claims=())
             await asyncio.wrap_future(log.submit(name, entries_of_order(name), record))
             if time.time() > deadline:
                 return

@@ -17,33 +17,33 @@ from time import perf_counter
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
-from countermand.payloads.encryption import AesGcm
+from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import LOG_SCHEMA
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Outcome, Principal, StepContext
-from countermand.saga.records.lines import Search
+from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.listing import search_sagas
-from countermand.saga.records.statements import Closing
-from countermand.saga.records.store import Records, prepare
+from countermand.saga.records.search import SagaQuery
+from countermand.saga.records.statements import SagaRecordWrite
+from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.saga.storage.database import open_database, writing
 from countermand.testing.servers import temporal_local
 
 SMALL, ROUNDS, REPEATS = 1_000, 5, 10
 NOW, SPAN = datetime.now(UTC), timedelta(days=170)
 SEARCHES = {
-    "list": Search(),
-    "late_page": Search(after=NOW - SPAN * 0.9),
-    "user": Search(user="user-7"),
-    "tool": Search(tool="book_3"),
-    "state": Search(state=SagaState.COMPENSATED),
-    "dates": Search(since=NOW - SPAN / 2, until=NOW - SPAN / 4),
-    "provider_id": Search(id="pay_500"),
-    "provider_id_and_state": Search(id="pay_500", state=SagaState.COMMITTED),
-    "tool_and_state": Search(tool="charge", state=SagaState.COMPENSATED),
-    "no_match": Search(tool="unknown"),
+    "list": SagaQuery(),
+    "late_page": SagaQuery(after=NOW - SPAN * 0.9),
+    "user": SagaQuery(user="user-7"),
+    "tool": SagaQuery(tool="book_3"),
+    "state": SagaQuery(state=SagaState.COMPENSATED),
+    "dates": SagaQuery(since=NOW - SPAN / 2, until=NOW - SPAN / 4),
+    "provider_id": SagaQuery(id="pay_500"),
+    "provider_id_and_state": SagaQuery(id="pay_500", state=SagaState.COMMITTED),
+    "tool_and_state": SagaQuery(tool="charge", state=SagaState.COMPENSATED),
+    "no_match": SagaQuery(tool="unknown"),
 }
 
 
@@ -55,7 +55,7 @@ def order(number: int, total: int) -> ClosedSaga:
             tool=tool,
             call=StepContext(saga_id=name, step_no=no, key=f"{name}:{no}", principal=owner),
             args={"city": "Paris"},
-            outcome=Outcome.DONE,
+            outcome=CallOutcome.DONE,
             result={f"{kind}_id": f"{kind}_{number}"},
         )
         for no, tool, kind in ((1, f"book_{number % 7}", "booking"), (2, "charge", "pay"))
@@ -69,16 +69,16 @@ async def client_with(total: int, temporal: Client, file: Path) -> Client:
     engine = open_database(file, LOG_SCHEMA, create=True)
     client = Client(
         temporal.service_client,
-        data_converter=data_converter(AesGcm([os.urandom(32)])),
-        interceptors=[Records(lambda: engine, Keyring, timedelta(days=180))],
+        data_converter=data_converter(AesGcmCipher([os.urandom(32)])),
+        interceptors=[SagaRecordStore(lambda: engine, Keyring, timedelta(days=180))],
     )
     with writing(engine) as connection:
         for number in range(total):
-            Closing.write_all({number: await prepare(client, order(number, total))}, connection)
+            SagaRecordWrite.write_all({number: await prepare(client, order(number, total))}, connection)
     return client
 
 
-async def paired(small: Client, large: Client, search: Search) -> tuple[float, float]:
+async def paired(small: Client, large: Client, search: SagaQuery) -> tuple[float, float]:
     """The median milliseconds of a search in each database."""
     times: dict[Client, list[float]] = {small: [], large: []}
     lengths: set[int] = set()

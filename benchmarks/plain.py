@@ -11,8 +11,8 @@ with workflow.unsafe.imports_passed_through():
     from article import Made, pay, provision, route, terminate, unregister, void
     from pydantic import BaseModel
 
+    from countermand.saga.model.default_timeouts import CALL_TIMEOUT
     from countermand.saga.model.errors import ToolRefused
-    from countermand.saga.model.retries import CALL_TIMEOUT
 
 
 class Step(BaseModel):

@@ -17,10 +17,10 @@ with workflow.unsafe.imports_passed_through():
     from langgraph.graph import START, StateGraph
     from pydantic import BaseModel
 
-    from countermand.agents.graphs.turn_middleware import CONFIRMED
     from countermand.agents.messages import Message
+    from countermand.agents.middleware.turn_middleware import CONFIRMED
     from countermand.saga.execution.activities import heartbeats
-    from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
+    from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
     from order_desk.agents import SAGA_RULES, desk
     from order_desk.stub.model import StubModel

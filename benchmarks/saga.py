@@ -37,8 +37,8 @@ from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxR
 
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.runtime.embedded.servers import Ports, run_servers
+from countermand.runtime.embedded.endpoints import ServerEndpoints
+from countermand.runtime.embedded.servers import ServerPorts, run_servers
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import AuditLog, PlannedSaga
@@ -155,7 +155,7 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
-        ports, settings = Ports().with_free_ports(), Settings()
+        ports, settings = ServerPorts().with_free_ports(), Settings()
         await stack.enter_async_context(
             run_servers(servers.temporal(settings, ports, folder), servers.world(ports, folder))
         )
@@ -183,7 +183,7 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         yield running
 
 
-async def _planned(name: str, stack: AsyncExitStack, endpoints: Endpoints, folder: Path) -> Contender:
+async def _planned(name: str, stack: AsyncExitStack, endpoints: ServerEndpoints, folder: Path) -> Contender:
     tools = Toolset(bench_pay, bench_provision, bench_route)
     plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])

@@ -25,7 +25,7 @@ from temporalio.client import Client
 
 from countermand import (
     CountermandPlugin,
-    Frozen,
+    FrozenModel,
     Pending,
     Plan,
     PlannedStep,
@@ -34,14 +34,14 @@ from countermand import (
     Toolset,
     compensable,
 )
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.graph_state import describe_graph
-from countermand.agents.chat.session_state import Say
+from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.serving.graph_state import describe_graph
+from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.servers import Ports, Server, run_servers
+from countermand.runtime.embedded.servers import EmbeddedServer, ServerPorts, run_servers
 from countermand.saga import PlannedSaga
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.settings import Settings
 from countermand.tools.loading import load_graph
 from order_desk.toolset import DEMO
@@ -50,7 +50,7 @@ WAIT = timedelta(days=3)
 ROUNDS = 3
 
 
-class Transfer(Frozen):
+class Transfer(FrozenModel):
     """A transfer that never arrives."""
 
     poll_after: timedelta
@@ -75,7 +75,7 @@ class Installation:
 
     client: Client
     task_queue: str
-    servers: list[Server]
+    servers: list[EmbeddedServer]
 
     @property
     def pids(self) -> list[int]:
@@ -86,10 +86,10 @@ class Installation:
         """Place an order in a new chat; returns its seconds."""
         name = uuid.uuid4().hex[:12]
         desk = describe_graph(load_graph(DEMO), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
-        chat = Chat(client=self.client, task_queue=self.task_queue, session=name, model="stub", graph=desk)
+        chat = ChatClient(client=self.client, task_queue=self.task_queue, session=name, model="stub", graph=desk)
         text = f"a small environment in eu-west for ada@example.com at h{name}.example.dev"
         began = perf_counter()
-        turn = await chat.result(await chat.say(Say(turn_id="1", text=text, confirmed=True)))
+        turn = await chat.result(await chat.say(SendMessageRequest(turn_id="1", text=text, confirmed=True)))
         if turn.ending != SagaState.COMMITTED:
             raise RuntimeError(turn.text)
         return perf_counter() - began
@@ -130,7 +130,7 @@ async def installation() -> AsyncGenerator[Installation]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
-        ports, settings = Ports().with_free_ports(), Settings(state_folder=folder)
+        ports, settings = ServerPorts().with_free_ports(), Settings(state_folder=folder)
         endpoints = servers.endpoints_of(settings, ports)
         started = [
             servers.temporal(settings, ports, folder),

@@ -1,6 +1,6 @@
 """The connection to Redis: every operation has a time budget, and a circuit breaker skips a failing server.
 
-Redis is only a cache, so a failing Redis must not slow down a turn. As in an electric circuit, *closed* means working::
+Redis is only a cache, so a failing Redis must not slow down a turn. The circuit breaker has two states::
 
     closed ── a refused connection, or ``max_failures`` timeouts in a row ──> open
     open   ── a probe in the background has connected ──────────────────────> closed
@@ -29,7 +29,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.storage.envelope import Cipher
 
 ResultT = TypeVar("ResultT")
@@ -51,7 +51,7 @@ _SCHEMES = (
 _DEFAULT_PORTS = {"sentinel": 26379, "cluster": 6379}
 
 
-class ConnectionOptions(Frozen):
+class ConnectionOptions(FrozenModel):
     """Timeouts and circuit breaker of a connection. Times are in seconds.
 
     A hung Redis delays callers by at most ``budget`` times ``max_failures``, 40 ms by default; then the circuit opens.
@@ -64,7 +64,7 @@ class ConnectionOptions(Frozen):
     connections: int = Field(default=8, ge=1, description="Concurrent operations; others wait.")
 
 
-class ConnectionStatus(Frozen):
+class ConnectionStatus(FrozenModel):
     """The circuit's state (``closed``: Redis is in use), how often it has opened, and the last error."""
 
     circuit: Literal["closed", "open"]
@@ -80,7 +80,7 @@ class RedisUnavailable(Exception):
         self.circuit_open = circuit_open
 
 
-class Connection:
+class RedisConnection:
     """A Redis client behind a circuit breaker. Use it as an async context manager.
 
     Callers never wait for connecting: a background probe connects, and closes the circuit.
@@ -174,7 +174,7 @@ class Connection:
         return await self.run(lambda: script(keys=[key], args=arguments))
 
     def _require_closed_circuit(self) -> None:
-        """Fail at once if the circuit is open. That is also the occasion to start the next probe, if one is due."""
+        """Fail at once if the circuit is open. Also start the next probe, if one is due."""
         if self._circuit_closed:
             return
         if asyncio.get_running_loop().time() >= self._next_probe:
@@ -234,7 +234,7 @@ class Connection:
         await self.redis.execute_command("PING")
 
     async def _connect(self) -> None:
-        """The probe: close the circuit if Redis answers, and otherwise set the time of the next probe."""
+        """The probe: close the circuit if Redis responds, and otherwise set the time of the next probe."""
         try:
             async with asyncio.timeout(self._options.connect_timeout):
                 # Open all connections now, so that no operation spends its budget on connecting.
@@ -251,17 +251,17 @@ def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
-class SharedRate:
+class RedisRateLimiter:
     """A rate limiter that spaces calls evenly, at ``per_second`` for each lane (an independent, named limit).
 
     All processes share the limit through Redis. Without Redis, each process applies the limit separately.
     """
 
-    def __init__(self, redis: Connection, name: str, per_second: float) -> None:
+    def __init__(self, redis: RedisConnection, name: str, per_second: float) -> None:
         self._redis = redis
         self._name = name
         self._interval = 1 / per_second
-        # The connection works only on the loop that has opened it.
+        # The connection works only on the loop that opened it.
         self._loop = asyncio.get_running_loop()
         # For each lane, the time of this process's next free slot.
         self._free_at: dict[str, float] = {}

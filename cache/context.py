@@ -4,8 +4,8 @@ The database has every context, and the session's workflow knows the version and
 for exactly that context: "version 7, digest 3fa…". If Redis has version 6, or other contents, or is down, then the turn
 reads the database. So the cache needs no invalidation, and a wrong value in Redis costs only time.
 
-A session has three values here: its *context* (the conversation), a *snapshot* (the graph's checkpoint at the end of
-its last turn), and its *facts* (what tools and MCP clients have stored for it).
+The cache holds three values per session: the conversation (``SessionContext``), the graph's checkpoint after the last
+turn (``CachedCheckpoint``), and what tools and MCP clients store (``SessionFacts``).
 """
 
 from collections import Counter
@@ -18,14 +18,22 @@ from typing import Generic, Literal, Self, TypeVar
 from cachetools import LRUCache
 from pydantic import ValidationError
 
-from countermand.cache.connection import Connection, RedisUnavailable
-from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts, Snapshot, Versioned
-from countermand.saga.storage.envelope import Envelope, Place, Undecodable
+from countermand.cache.connection import RedisConnection, RedisUnavailable
+from countermand.cache.values import (
+    NAME,
+    CacheCounters,
+    CachedCheckpoint,
+    ContextRef,
+    SessionContext,
+    SessionFacts,
+    VersionedValue,
+)
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
 
 FACTS_TTL = 60.0
 """Seconds that facts are cached, read or not: the longest that an update made while Redis was down can go unseen."""
 
-ValueT = TypeVar("ValueT", bound=Versioned)
+ValueT = TypeVar("ValueT", bound=VersionedValue)
 
 CounterName = Literal[
     "hits_near", "hits_redis", "misses_absent", "misses_version", "misses_digest", "misses_unavailable",
@@ -44,7 +52,7 @@ if size == 0 then return false end
 if tonumber(ARGV[2]) > 0 then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end
 return redis.call('GET', KEYS[1])
 """
-"""A Lua script that returns a value, or nil. A key that is too large or no string is deleted, and gives a number.
+"""A Lua script that returns a value, or nil. A key that is too large or not a string is deleted, and returns a number.
 
 Its arguments are the largest size, and the milliseconds to which the expiry is reset, or 0 to keep the expiry.
 """
@@ -76,47 +84,49 @@ class ContextCache:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: RedisConnection,
         *,
         tenant: str = "default",
         ttl: float = 3600,
         near_bytes: int = 64 * 2**20,
-        envelope: Envelope | None = None,
+        envelope: EnvelopeCodec | None = None,
     ) -> None:
         self.tenant = NAME.validate_python(tenant)
         # This maps digests to canonical JSON. It keeps bytes and not objects, which a caller could modify.
         self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
         self._counts = Counter[CounterName]()
-        envelope = envelope or Envelope(cipher=connection.cipher)
+        envelope = envelope or EnvelopeCodec(cipher=connection.cipher)
         store = partial(VersionedStore, connection, tenant=tenant, envelope=envelope, counts=self._counts)
-        self._contexts: VersionedStore[Context] = store(Context, "ctx", ttl=ttl, refresh_ttl=True)
-        self._snapshots: VersionedStore[Snapshot] = store(Snapshot, "checkpoint", ttl=ttl, refresh_ttl=True)
+        self._contexts: VersionedStore[SessionContext] = store(SessionContext, "ctx", ttl=ttl, refresh_ttl=True)
+        self._checkpoints: VersionedStore[CachedCheckpoint] = store(
+            CachedCheckpoint, "checkpoint", ttl=ttl, refresh_ttl=True
+        )
         # No reader knows the digest of the newest facts, so only their expiry ends an outdated copy.
-        self._facts: VersionedStore[Facts] = store(Facts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
+        self._facts: VersionedStore[SessionFacts] = store(SessionFacts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
 
     def for_tenant(self, tenant: str) -> Self:
         """The cache of another tenant, with the same connection, memory and counters."""
         cache = copy(self)
         cache.tenant = NAME.validate_python(tenant)
         cache._contexts = replace(self._contexts, tenant=tenant)  # noqa: SLF001 - of this class
-        cache._snapshots = replace(self._snapshots, tenant=tenant)  # noqa: SLF001
+        cache._checkpoints = replace(self._checkpoints, tenant=tenant)  # noqa: SLF001
         cache._facts = replace(self._facts, tenant=tenant)  # noqa: SLF001
         return cache
 
     async def erase(self, session: str) -> None:
         """Delete a session's context, checkpoint and facts from Redis. Raises ``RedisUnavailable``."""
-        for store in (self._contexts, self._snapshots, self._facts):
+        for store in (self._contexts, self._checkpoints, self._facts):
             await store.remove(session)
 
     def counters(self) -> CacheCounters:
         """The counters since the start."""
         return CacheCounters.model_validate(self._counts)
 
-    async def get(self, ref: ContextRef) -> Context | None:
+    async def get(self, ref: ContextRef) -> SessionContext | None:
         """Exactly the context that ``ref`` names, or None: then read it from the database."""
         near = self._near.get(ref.digest)
         if near is not None:
-            context = Context.from_canonical(near)
+            context = SessionContext.from_canonical(near)
             # All tenants and sessions share the near cache, so knowing a digest must not be enough to read a context.
             is_own = context.tenant == self.tenant and context.session == ref.session
             if is_own and context.version == ref.version:
@@ -136,7 +146,7 @@ class ContextCache:
         self._counts["hits_redis"] += 1
         return stored
 
-    async def latest(self, session: str) -> Context | None:
+    async def latest(self, session: str) -> SessionContext | None:
         """The session's context in Redis, possibly a turn behind the database. For readers, not for turns."""
         stored = await self._contexts.read(session)
         if stored is None:
@@ -144,7 +154,7 @@ class ContextCache:
         self._counts["hits_redis"] += 1
         return stored
 
-    async def put(self, ref: ContextRef, context: Context) -> bool:
+    async def put(self, ref: ContextRef, context: SessionContext) -> bool:
         """Store a context unless Redis has a newer version. Returns whether it was stored.
 
         Raises:
@@ -158,9 +168,9 @@ class ContextCache:
         self._keep_near(ref.digest, context.canonical)
         return await self._contexts.write(context)
 
-    async def snapshot(self, session: str, digest: str) -> Snapshot | None:
+    async def checkpoint(self, session: str, digest: str) -> CachedCheckpoint | None:
         """Exactly the checkpoint that a session names by its digest, or None: then read it from the database."""
-        stored = await self._snapshots.read(session)
+        stored = await self._checkpoints.read(session)
         if stored is None:
             return None
         if stored.digest != digest:
@@ -169,14 +179,14 @@ class ContextCache:
         self._counts["hits_redis"] += 1
         return stored
 
-    async def put_snapshot(self, snapshot: Snapshot) -> bool:
+    async def put_checkpoint(self, checkpoint: CachedCheckpoint) -> bool:
         """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
-        self._require_tenant(snapshot.tenant, "checkpoint")
-        if not self._snapshots.fits(snapshot):
+        self._require_tenant(checkpoint.tenant, "checkpoint")
+        if not self._checkpoints.fits(checkpoint):
             return False
-        return await self._snapshots.write(snapshot)
+        return await self._checkpoints.write(checkpoint)
 
-    async def facts(self, session: str) -> Facts | None:
+    async def facts(self, session: str) -> SessionFacts | None:
         """A session's facts in Redis, possibly a minute behind the workflow. If None, read them from the workflow."""
         stored = await self._facts.read(session)
         if stored is None:
@@ -184,7 +194,7 @@ class ContextCache:
         self._counts["hits_redis"] += 1
         return stored
 
-    async def put_facts(self, facts: Facts) -> bool:
+    async def put_facts(self, facts: SessionFacts) -> bool:
         """Store facts unless Redis has newer ones. Returns whether they were stored.
 
         Raises:
@@ -223,13 +233,13 @@ class VersionedStore(Generic[ValueT]):
         counts: The counters to update.
     """
 
-    connection: Connection
+    connection: RedisConnection
     model: type[ValueT]
     kind: str
     tenant: str
     ttl: float
     refresh_ttl: bool
-    envelope: Envelope
+    envelope: EnvelopeCodec
     counts: Counter[CounterName]
 
     def fits(self, value: ValueT) -> bool:
@@ -241,7 +251,7 @@ class VersionedStore(Generic[ValueT]):
 
     async def write(self, value: ValueT) -> bool:
         """Store a value unless Redis has a newer version. Returns whether it was stored."""
-        sealed = self.envelope.seal(value.canonical, self._place(value.session, value.version))
+        sealed = self.envelope.seal(value.canonical, self._location(value.session, value.version))
         arguments = [value.version, sealed, int(self.ttl * 1000)]
         try:
             stored = await self.connection.script(_WRITE, self._key(value.session), arguments)
@@ -266,7 +276,7 @@ class VersionedStore(Generic[ValueT]):
 
         try:
             return self._decode(session, reply)
-        except (Undecodable, ValidationError):
+        except (UndecodableValue, ValidationError):
             self.counts["poisoned"] += 1
             # If the invalid value claims a high version, it would keep every valid value from being written.
             with suppress(RedisUnavailable):
@@ -281,21 +291,21 @@ class VersionedStore(Generic[ValueT]):
     def _decode(self, session: str, value: object) -> ValueT:
         """Decrypt and parse a reply of ``_READ``. Anyone with access to Redis may have written the value."""
         if not isinstance(value, bytes):
-            raise Undecodable("too large or not a string; the script removed it")
+            raise UndecodableValue("too large or not a string; the script removed it")
         version, newline, body = value.partition(b"\n")
         has_version = newline and len(version) < _HEADER_BYTES and version.isdigit()
         if not has_version:
-            raise Undecodable("no version")
-        canonical = self.envelope.open(body, self._place(session, int(version)))
+            raise UndecodableValue("no version")
+        canonical = self.envelope.open(body, self._location(session, int(version)))
         return self.model.from_canonical(canonical)
 
     async def remove(self, session: str) -> None:
         """Delete a value. Raises ``RedisUnavailable``."""
         await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
 
-    def _place(self, session: str, version: int) -> Place:
-        """What a value is encrypted for. It can't be decrypted under another tenant, kind, session or version."""
-        return Place(self.tenant, self.kind, (session, version))
+    def _location(self, session: str, version: int) -> StorageLocation:
+        """Bind a value to its tenant, kind, session and version, so that a copy elsewhere is rejected."""
+        return StorageLocation(self.tenant, self.kind, (session, version))
 
     def _key(self, session: str) -> str:
         # The braces are a hash tag: a Redis cluster keeps all keys of one session on one node.

@@ -2,7 +2,7 @@
 
 import zstandard
 
-from countermand.saga.storage.envelope import Undecodable
+from countermand.saga.storage.envelope import UndecodableValue
 
 _LEVEL = 1
 _MAX_HASH_LOG = 24
@@ -21,11 +21,13 @@ def encode_delta(value: bytes, base: bytes) -> bytes:
 
 
 def apply_delta(delta: bytes, base: bytes) -> bytes:
-    """Rebuild a value. Raises ``Undecodable`` if the delta was made from another base."""
+    """Rebuild a value. Raises ``UndecodableValue`` if the delta was made from another base."""
     try:
         return zstandard.ZstdDecompressor(dict_data=_as_dictionary(base)).decompress(delta)
     except zstandard.ZstdError as error:
-        raise Undecodable(f"a stored checkpoint does not match the newer one that it depends on: {error}") from error
+        raise UndecodableValue(
+            f"a stored checkpoint does not match the newer one that it depends on: {error}"
+        ) from error
 
 
 def _as_dictionary(base: bytes) -> zstandard.ZstdCompressionDict:

@@ -16,25 +16,25 @@ from pydantic import Field, JsonValue, WithJsonSchema
 from pydantic_core import from_json, to_json
 
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import BEGINNING, Feed
+from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import (
-    Context,
     Digest,
-    Fact,
     FactConflict,
     FactRefused,
-    Facts,
+    FeedDisconnected,
     FeedEvent,
-    FeedLost,
     Name,
-    PutFact,
+    PutFactRequest,
+    SessionContext,
+    SessionFact,
+    SessionFacts,
     Version,
 )
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 EventId = Annotated[str, Field(pattern=r"^\d{1,20}(-\d{1,20})?$")]
 SagaId = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}(/[A-Za-z0-9._-]{1,64}){0,2}$")]
-_Read = Callable[..., Awaitable[Frozen | JsonObject]]
+_Read = Callable[..., Awaitable[FrozenModel | JsonObject]]
 
 
 class SessionReader(Protocol):
@@ -49,15 +49,15 @@ class SessionReader(Protocol):
         """The ids of the tenant's sessions."""
         ...
 
-    async def context(self, session: str) -> Context | None:
+    async def context(self, session: str) -> SessionContext | None:
         """The session's newest context, from the database."""
         ...
 
-    async def facts(self, session: str) -> Facts | None:
+    async def facts(self, session: str) -> SessionFacts | None:
         """The session's facts, from its workflow."""
         ...
 
-    async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
+    async def put_fact(self, session: str, put: PutFactRequest) -> SessionFact | FactConflict | FactRefused | None:
         """Store a fact if it is at the expected version."""
         ...
 
@@ -70,7 +70,7 @@ Source = Literal["cache", "database", "workflow"]
 """Where a result came from. The cache may be slightly behind the database's contexts and the workflow's facts."""
 
 
-class ContextView(Frozen):
+class ContextView(FrozenModel):
     """A context and its source."""
 
     session: str
@@ -83,7 +83,7 @@ class ContextView(Frozen):
     state: Annotated[JsonObject, WithJsonSchema({"type": "object"})]
 
 
-class FeedPage(Frozen):
+class FeedPage(FrozenModel):
     """Events of a feed. ``after`` is the id to continue from; ``available`` is false while Redis is unavailable."""
 
     available: bool
@@ -91,21 +91,21 @@ class FeedPage(Frozen):
     events: tuple[FeedEvent, ...]
 
 
-class SessionList(Frozen):
+class SessionList(FrozenModel):
     """Session ids."""
 
     sessions: tuple[str, ...]
 
 
-class FactList(Frozen):
+class FactList(FrozenModel):
     """A session's facts and their source. ``version`` counts their changes."""
 
     version: Version
     source: Source
-    facts: tuple[Fact, ...]
+    facts: tuple[SessionFact, ...]
 
 
-def create_server(sessions: SessionReader, cache: ContextCache, feed: Feed) -> FastMCP:
+def create_server(sessions: SessionReader, cache: ContextCache, feed: SessionFeed) -> FastMCP:
     """Create the MCP server. ``countermand.servers.access.mcp`` adds the access check for HTTP.
 
     Args:
@@ -118,14 +118,14 @@ def create_server(sessions: SessionReader, cache: ContextCache, feed: Feed) -> F
         instructions="Sessions of Countermand's agents: read context, facts and feed; put a fact with its version.",
         mask_error_details=True,
     )
-    _Handlers(sessions, cache, feed).register(server)
+    _McpToolHandlers(sessions, cache, feed).register(server)
     return server
 
 
-class _Handlers:
+class _McpToolHandlers:
     """The server's tools; those that only read are also resources. Clients see the docstrings of these methods."""
 
-    def __init__(self, sessions: SessionReader, cache: ContextCache, feed: Feed) -> None:
+    def __init__(self, sessions: SessionReader, cache: ContextCache, feed: SessionFeed) -> None:
         self._sessions = sessions
         self._caches = cache
         self._feeds = feed
@@ -176,22 +176,22 @@ class _Handlers:
 
     async def put_fact(self, session: Name, name: Name, value: JsonValue, expected_version: Version) -> ToolResult:
         """Store a fact for a session. expected_version is the version you read, or 0 for a new fact."""
-        put = PutFact(name=name, value=value, expected_version=expected_version)
-        answer = await self._sessions.put_fact(session, put)
-        if answer is None:
+        put = PutFactRequest(name=name, value=value, expected_version=expected_version)
+        result = await self._sessions.put_fact(session, put)
+        if result is None:
             raise _not_found("session", session)
-        if isinstance(answer, FactRefused):
-            raise ToolError(answer.reason, log_level=logging.INFO)
+        if isinstance(result, FactRefused):
+            raise ToolError(result.reason, log_level=logging.INFO)
 
         # The cache is also refreshed after a conflict, so that the client's next read returns the current version.
         await self._refresh_facts(session)
-        if isinstance(answer, FactConflict):
-            current = answer.current_version
+        if isinstance(result, FactConflict):
+            current = result.current_version
             text = f"fact {name!r} is at version {current}, not {expected_version}: read it, then put with {current}"
-            return ToolResult(content=text, structured_content=answer.model_dump(mode="json"), is_error=True)
-        return ToolResult(structured_content=answer.model_dump(mode="json"))
+            return ToolResult(content=text, structured_content=result.model_dump(mode="json"), is_error=True)
+        return ToolResult(structured_content=result.model_dump(mode="json"))
 
-    async def _refresh_facts(self, session: str) -> Facts | None:
+    async def _refresh_facts(self, session: str) -> SessionFacts | None:
         """Read the facts from the workflow and cache them; None if the session is unknown."""
         facts = await self._sessions.facts(session)
         if facts is None or facts.tenant != self._cache.tenant:
@@ -204,7 +204,7 @@ class _Handlers:
     ) -> FeedPage:
         """Read a session's events after an event id. Continue with the result's `after`."""
         events = await self._feeds.for_tenant(self._sessions.tenant).read(session, after, count)
-        if isinstance(events, FeedLost):
+        if isinstance(events, FeedDisconnected):
             return FeedPage(available=False, after=after, events=())
         if events:
             return FeedPage(available=True, after=events[-1].id, events=events)
@@ -244,7 +244,7 @@ def _as_result(read: _Read) -> Callable[..., Awaitable[ToolResult]]:
     return result
 
 
-def _view(context: Context, source: Source) -> ContextView:
+def _view(context: SessionContext, source: Source) -> ContextView:
     # Validation is skipped to save time: every field was already validated as part of the context.
     return ContextView.model_construct(
         session=context.session,

@@ -15,7 +15,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
 from typing_extensions import override
 
-from countermand.saga.storage.envelope import Undecodable
+from countermand.saga.storage.envelope import UndecodableValue
 
 _PACKED = "msgpack"
 _WITHOUT_OBJECTS = frozenset({"null", "bytes", "bytearray"})
@@ -24,10 +24,10 @@ _Name = tuple[str, str]
 """A module, and a name in it."""
 
 
-class DataSerializer(JsonPlusSerializer):
+class SafeCheckpointSerializer(JsonPlusSerializer):
     """Rebuilds LangGraph's list of safe types, pydantic models, dataclasses, enums and named tuples.
 
-    It imports no module of a value's choice, and calls no function. Any other object is returned as its plain fields,
+    A value can't make it import or call anything else. Any other object is returned as its plain fields,
     with LangGraph's warning.
     """
 
@@ -41,7 +41,7 @@ class DataSerializer(JsonPlusSerializer):
         if kind in _WITHOUT_OBJECTS:
             return super().loads_typed(data)
         if kind != _PACKED:
-            raise Undecodable(f"a checkpoint has the format {kind!r:.40}, which Countermand does not write")
+            raise UndecodableValue(f"a checkpoint has the format {kind!r:.40}, which Countermand does not write")
 
         # LangGraph's strict mode takes a list of the callables that it may use, so each value gets its own list.
         allowed = [name for name in _names_in(packed) if _is_data_class(name)]

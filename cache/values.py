@@ -7,8 +7,8 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, JsonValue, TypeAdapter
 
-from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.values import canonical
+from countermand.saga.model.serialization import canonical
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 """The id of a tenant or session. The pattern keeps braces and slashes out of Redis keys."""
@@ -19,7 +19,7 @@ Version = Annotated[int, Field(ge=0, lt=2**53)]
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 
 
-class ContextRef(Frozen):
+class ContextRef(FrozenModel):
     """Names the context that a turn is based on. Travels through Temporal instead of the messages."""
 
     session: Name
@@ -27,7 +27,7 @@ class ContextRef(Frozen):
     digest: Digest
 
 
-class Versioned(Frozen):
+class VersionedValue(FrozenModel):
     """A part of a session's state at one version, of which the cache has a copy."""
 
     schema_version: Literal[1] = 1
@@ -54,7 +54,7 @@ class Versioned(Frozen):
         return hashlib.sha256(self.canonical).hexdigest()
 
 
-class Context(Versioned):
+class SessionContext(VersionedValue):
     """A session's conversation. Messages are JSON objects, which the cache does not interpret.
 
     ``state`` is the output of the session's graph besides its messages. It never has the graph's private state.
@@ -71,14 +71,14 @@ class Context(Versioned):
         return ContextRef(session=self.session, version=self.version, digest=self.digest)
 
 
-class Snapshot(Versioned):
-    """The checkpoint with which a session's turn has ended. ``data`` is its serialized form, in Base64."""
+class CachedCheckpoint(VersionedValue):
+    """The checkpoint at the end of a session's turn. ``data`` is its serialized form, in Base64."""
 
     data: str
 
     @classmethod
     def of(cls, plain: bytes, *, tenant: str, session: str, version: int) -> Self:
-        """Make a snapshot of a serialized checkpoint."""
+        """Wrap a serialized checkpoint for the cache."""
         return cls(tenant=tenant, session=session, version=version, data=base64.b64encode(plain).decode())
 
     @property
@@ -87,7 +87,7 @@ class Snapshot(Versioned):
         return base64.b64decode(self.data)
 
 
-class Fact(Frozen):
+class SessionFact(FrozenModel):
     """A value that a tool or an MCP client stored for a session; ``version`` counts its changes from 1."""
 
     name: Name
@@ -95,13 +95,13 @@ class Fact(Frozen):
     version: Version
 
 
-class Facts(Versioned):
+class SessionFacts(VersionedValue):
     """All facts of a session. ``version`` counts their changes."""
 
-    facts: tuple[Fact, ...]
+    facts: tuple[SessionFact, ...]
 
 
-class PutFact(Frozen):
+class PutFactRequest(FrozenModel):
     """A fact to store if it is still at the version that the writer read; 0 for a new fact."""
 
     name: Name
@@ -109,19 +109,19 @@ class PutFact(Frozen):
     expected_version: Version
 
 
-class FactConflict(Frozen):
+class FactConflict(FrozenModel):
     """A fact was not stored, because it is at ``current_version`` and not at the expected one. 0 means absent."""
 
     current_version: Version
 
 
-class FactRefused(Frozen):
+class FactRefused(FrozenModel):
     """The session refused the fact."""
 
     reason: str
 
 
-class FeedEvent(Frozen):
+class FeedEvent(FrozenModel):
     """One event of a session's feed. Readers resume after its ``id``."""
 
     id: str
@@ -129,13 +129,13 @@ class FeedEvent(Frozen):
     data: JsonObject
 
 
-class FeedLost(Frozen):
+class FeedDisconnected(FrozenModel):
     """The feed became unavailable. Query the workflow, or resume later after the event id ``after``."""
 
     after: str
 
 
-class CacheCounters(Frozen):
+class CacheCounters(FrozenModel):
     """Counters since the start. Every get counts as one hit or one miss."""
 
     hits_near: int = 0

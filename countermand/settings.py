@@ -20,7 +20,7 @@ from countermand.saga.model.masking import without_password
 from countermand.tools.sandbox.job import SandboxName
 
 WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
-"""The variable with the token of the *world*, the server that simulates a demo's providers.
+"""The variable with the token of the ``world`` server, which simulates a demo's providers.
 
 Its clients have the token as the password in ``world_url``.
 """
@@ -30,7 +30,7 @@ PREFIX = "COUNTERMAND_"
 TEST_FOLDER = "COUNTERMAND_TEST_FOLDER"
 """The variable that confines a process to embedded servers in this folder. The pytest plugin sets it."""
 
-OF_BEHAVIOUR = frozenset(
+BEHAVIOUR_SETTINGS = frozenset(
     {
         "task_queue",
         "recovery_seconds",
@@ -44,16 +44,16 @@ OF_BEHAVIOUR = frozenset(
 )
 """The settings that control how sagas behave. Others may name a server, a database or a person."""
 
-_OF_CODE = frozenset({"app", "build_id", "drain_seconds", "record_runs"})
+_CODE_SETTINGS = frozenset({"app", "build_id", "drain_seconds", "record_runs"})
 """The settings that name the user's code, and say how it is run."""
 
-_OF_SERVERS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
+_SERVER_SETTINGS = frozenset({"test_server", "temporal_host", "namespace", "redis_url", "world_url"})
 """The settings by which a test passes its own servers on to the processes that it starts."""
 
 _LAST_PORT = 65535
 
-Queues = Literal["all", "chats", "swarms"]
-"""The task queues that a worker serves: those of chats, those of swarms (which run batches), or both."""
+Queues = Literal["all", "chats", "batches"]
+"""The task queues that a worker serves: those of chats, those of batches, or both."""
 
 
 class SettingsInvalid(CountermandError):
@@ -106,31 +106,31 @@ def _redis_url(url: str) -> str:
     return url
 
 
-def database_location(place: str) -> str:
+def database_location(location: str) -> str:
     """Check a database's URL. Anything without ``://`` is the path of a SQLite file.
 
     Raises:
         ValueError: It is invalid. The message does not contain the URL.
     """
-    if "://" not in place:
-        if without_password(place) != place:
+    if "://" not in location:
+        if without_password(location) != location:
             # This is a mistyped URL. As a path, it would put the password into a file's name.
             raise ValueError(_NO_DATABASE)
-        return place
+        return location
 
     # Imported only if it is set, like the Redis client.
     from sqlalchemy import make_url  # noqa: PLC0415
     from sqlalchemy.exc import ArgumentError  # noqa: PLC0415
 
     try:
-        url = make_url(place)
+        url = make_url(location)
     except (ArgumentError, ValueError) as error:
         raise ValueError(_NO_DATABASE) from error
     # An "@" in a password ends it early, and its rest becomes the host or the database. Without a host, the database
     # is a file, whose path may have an "@".
     if url.host and "@" in f"{url.host}{url.database}":
         raise ValueError(_NOT_ENCODED)
-    return place
+    return location
 
 
 def _check_credentials(url: str) -> None:
@@ -158,7 +158,7 @@ def server_url(url: str) -> str:
     """
     try:
         parts = urlsplit(url)
-        # Reading ``port`` also raises ``ValueError`` if it is no valid number.
+        # Reading ``port`` also raises ``ValueError`` if it is not a valid number.
         is_valid = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
     except ValueError:
         is_valid = False
@@ -233,8 +233,8 @@ def _confined(given: dict[str, object]) -> dict[str, object]:
     if not folder:
         return given
 
-    allowed = OF_BEHAVIOUR | _OF_CODE
-    # The values are not validated yet, so a flag may still be a text.
+    allowed = BEHAVIOUR_SETTINGS | _CODE_SETTINGS
+    # The values are not validated yet, so a flag may still be a string.
     are_test_servers = str(given.get("test_server")).lower() in {"1", "true", "yes", "on"}
     if are_test_servers:
         # A confined process, such as the supervisor of a test's embedded servers, sets ``test_server`` for the workers
@@ -244,7 +244,7 @@ def _confined(given: dict[str, object]) -> dict[str, object]:
             # The user has set ``test_server``, and so vouches for all settings.
             return given
         # A confined process has passed its servers on. Anything else may still come from ``.env``.
-        allowed |= _OF_SERVERS
+        allowed |= _SERVER_SETTINGS
 
     kept = {name: value for name, value in given.items() if name in allowed}
     return kept | {"state_folder": folder}
@@ -329,7 +329,7 @@ class Settings(BaseSettings):
     model_rate: float | None = Field(
         default=None,
         gt=0,
-        description="Maximum model calls per second, over all workers; chats and swarms each have this limit.",
+        description="Maximum model calls per second, over all workers; chats and batches each have this limit.",
     )
     admission_seconds: float = Field(
         default=600,

@@ -12,85 +12,85 @@ from temporalio.worker import Worker
 
 from countermand import (
     CountermandPlugin,
-    Frozen,
+    FrozenModel,
     Guarantees,
-    Probed,
+    ProbeResult,
     SagaRolledBack,
     StepContext,
     Toolset,
-    Undone,
+    UndoResult,
     compensable,
 )
-from countermand.saga import Compensation, SagaOptions, workflow_saga
+from countermand.saga import CompensationStatus, SagaOptions, workflow_saga
 from countermand.testing import temporal_skipping
 from countermand.tools import JsonObject, ProbeAnswer, derive_key
 from order_desk import client
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.models import cloud, dns, payments
-from order_desk.world.models.common import UndoResult
+from order_desk.world.models.common import UndoResponse
 from order_desk.world.server import serve_world
 
 
-class ChargePayment(Frozen):
+class ChargePayment(FrozenModel):
     """Charge an order. ``amount`` is in cents (minor units of US dollars)."""
 
     order_id: str
     amount: int = Field(gt=0)
 
 
-class ProvisionServer(Frozen):
+class ProvisionServer(FrozenModel):
     """Provision the order's server."""
 
     order_id: str
 
 
-class RegisterDomain(Frozen):
+class RegisterDomain(FrozenModel):
     """Route the order's host name to its server."""
 
     order_id: str
     server_id: str
 
 
-class Receipt(Frozen):
+class Receipt(FrozenModel):
     """The payment of an order."""
 
     payment_id: str
 
 
-class Server(Frozen):
+class Server(FrozenModel):
     """A provisioned server."""
 
     server_id: str
 
 
-class Route(Frozen):
+class Route(FrozenModel):
     """The DNS record of an order."""
 
     hostname: str
 
 
-async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receipt | None) -> Undone:
+async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receipt | None) -> UndoResult:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
         return client.as_undone(
-            await client.undo("payments.refund", UndoResult[payments.RefundAnswer], call.step_key, call.key)
+            await client.undo("payments.refund", UndoResponse[payments.RefundAnswer], call.step_key, call.key)
         )
     except client.Refused as refused:
         if refused.code != "payment_not_captured":
             raise
     return client.as_undone(
-        await client.undo("payments.void", UndoResult[payments.Payment], call.step_key, derive_key(call.key, "void"))
+        await client.undo("payments.void", UndoResponse[payments.Payment], call.step_key, derive_key(call.key, "void"))
     )
 
 
-async def find_payment(call: StepContext, _args: ChargePayment) -> Probed[Receipt]:
+async def find_payment(call: StepContext, _args: ChargePayment) -> ProbeResult[Receipt]:
     """Check whether the charge landed. An authorized payment may still be about to be captured."""
     authorized = await client.probe("payments.authorize", call.step_key, payments.Payment, _receipt)
     if authorized.result is None:
         return authorized
     payment = await client.read("payments.get_payment", payments.Payment, id=authorized.result.payment_id)
-    return authorized if payment.status == "captured" else Probed(ProbeAnswer.UNKNOWN)
+    return authorized if payment.status == "captured" else ProbeResult(ProbeAnswer.UNKNOWN)
 
 
 @compensable(
@@ -109,14 +109,14 @@ async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
     )
 
 
-async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> Undone:
+async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> UndoResult:
     """Terminate the server."""
     return client.as_undone(
-        await client.undo("cloud.terminate_cluster", UndoResult[cloud.Cluster], call.step_key, call.key)
+        await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.step_key, call.key)
     )
 
 
-async def find_server(call: StepContext, _args: ProvisionServer) -> Probed[Server]:
+async def find_server(call: StepContext, _args: ProvisionServer) -> ProbeResult[Server]:
     """Check whether the call created a server."""
     return await client.probe("cloud.create_cluster", call.step_key, cloud.Cluster, _server)
 
@@ -133,12 +133,12 @@ async def provision_server(call: StepContext, args: ProvisionServer) -> Server:
     return _server(await client.execute("cloud.create_cluster", cloud.Cluster, request, key=call.key))
 
 
-async def unregister_domain(call: StepContext, _args: RegisterDomain, _result: Route | None) -> Undone:
+async def unregister_domain(call: StepContext, _args: RegisterDomain, _result: Route | None) -> UndoResult:
     """Remove the record."""
-    return client.as_undone(await client.undo("dns.unregister", UndoResult[dns.Restored], call.step_key, call.key))
+    return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.step_key, call.key))
 
 
-async def find_route(call: StepContext, _args: RegisterDomain) -> Probed[Route]:
+async def find_route(call: StepContext, _args: RegisterDomain) -> ProbeResult[Route]:
     """Check whether the call wrote its record."""
     return await client.probe("dns.register", call.step_key, dns.Registered, _route)
 
@@ -173,7 +173,7 @@ class AgentTransactionSagaWorkflow:
                 server = await saga.run(provision_server, ProvisionServer(order_id=order_id))
                 await saga.run(register_domain, RegisterDomain(order_id=order_id, server_id=server.server_id))
         except SagaRolledBack as error:
-            undone = [step for step in error.report.steps if step.compensation is Compensation.DONE]
+            undone = [step for step in error.report.steps if step.compensation is CompensationStatus.DONE]
             return {
                 "status": "rolled_back",
                 "order_id": order_id,

@@ -1,4 +1,4 @@
-"""Notifies operators of sagas and approvals that need a person.
+"""Notifies operators of sagas and approvals that need their attention.
 
 A workflow calls ``notify``, which starts another workflow to deliver the message. So neither a crash nor a receiver's
 outage loses it. That workflow's id is made from ``once_per``, and Temporal starts an id only once, so a thousand sagas
@@ -19,12 +19,12 @@ from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
 from countermand._imports import needs_extra
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, SEND, RetryActivityInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import NOTIFY
-from countermand.saga.model.in_workflow import recorded_answer, workflow_logger
 from countermand.saga.model.masking import without_logs_of
-from countermand.saga.model.retries import RETRY_ACTIVITY, SEND, Retry
-from countermand.saga.model.types import Frozen, Text
+from countermand.saga.model.types import FrozenModel, Text
+from countermand.saga.model.workflow_helpers import recorded_flag, workflow_logger
 
 HAS_RECEIVERS = "countermand.has_receivers"
 """The extern function that a worker with notification URLs offers to its workflows."""
@@ -32,7 +32,7 @@ HAS_RECEIVERS = "countermand.has_receivers"
 _SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
 
 
-class Notification(Frozen):
+class Notification(FrozenModel):
     """A message to operators. It leaves the system, so it has only ids and tool names: no arguments or results."""
 
     kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog"]
@@ -46,8 +46,8 @@ async def notify(notification: Notification, *, once_per: str) -> None:
     log = workflow_logger.info if notification.kind == "approval" else workflow_logger.warning
     log("%s: %s", notification.title, notification.body)
     workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
-    # The answer is recorded, because a replay may run on a worker that has other receivers, or none.
-    if recorded_answer(workflow_id, answer=HAS_RECEIVERS in workflow.extern_functions()):
+    # The flag is recorded, because a replay may run on a worker that has other receivers, or none.
+    if recorded_flag(workflow_id, value=HAS_RECEIVERS in workflow.extern_functions()):
         # Without the shield, a cancel of the caller would be passed on to the child workflow that delivers it.
         await asyncio.shield(_start(notification, workflow_id))
 
@@ -62,7 +62,7 @@ async def _start(notification: Notification, workflow_id: str) -> None:
     with suppress(WorkflowAlreadyStartedError):
         await workflow.start_child_workflow(
             RETRY_ACTIVITY,
-            Retry(activity=SEND, args=(notification,)),
+            RetryActivityInput(activity=SEND, args=(notification,)),
             id=workflow_id,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,

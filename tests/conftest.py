@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from countermand.agents.models.files import MODEL_FOLDER
+from countermand.agents.models.allowed_files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import TEST_FOLDER

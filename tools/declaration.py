@@ -1,14 +1,11 @@
 """Attaches the undo, the probe and the price of a declaration to a tool.
 
 A saga calls every undo in one way: with the step's context, its arguments and its result. A user writes a function
-that names only what it needs. Those names also tell the saga what it can do about a call that gave no answer::
+that names only what it needs. Those names also tell the saga what it can do about a call that got no response::
 
     undo=lambda call_key: ...     needs no result, so it can undo such a call too
     undo=lambda reference: ...    can undo a pending call, by the provider's reference
     undo=lambda result: ...       needs the result, so a probe has to find that first, or a person decides
-
-A *pending* call has returned ``Pending``: its provider has accepted it, and finishes later. An undo can be pending too.
-A *kit* is one of our own sets of tools with a built-in undo: ``tools/sql/`` and ``tools/files.py``.
 
 ``complete`` reads the parameters, rejects those that can't work, and wraps each function in the saga's form.
 """
@@ -27,6 +24,7 @@ from typing import Any, Literal, cast, get_args
 from pydantic import BaseModel
 
 from countermand.saga.execution.results import log_for_saga
+from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     ClassifiedFault,
@@ -38,40 +36,39 @@ from countermand.saga.model.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
-from countermand.saga.model.outlook import Outlook
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_options import Cost, Execution, Guarantees, ToolOptions
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
-    Effect,
+    EffectKind,
     ProbeAnswer,
-    Probed,
+    ProbeResult,
     StepContext,
-    Undone,
+    UndoResult,
 )
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.pipeline.faults import got_no_answer
-from countermand.tools.creations import with_guarded_undo
-from countermand.tools.errors import ErrorRules
-from countermand.tools.functions import (
+from countermand.saga.pipeline.http_and_network_errors import got_no_response
+from countermand.tools.callbacks import (
     CALL_KEY,
     UNDO_KEY,
-    Callback,
     Function,
+    ToolCallback,
     arguments_of,
     check_names_of_keys,
     defaults_of,
     field_of,
     values_for,
 )
-from countermand.tools.objects import Access, lock_of
 from countermand.tools.options import with_options
-from countermand.tools.refusals import Refusals, ResultCheck, matches
-from countermand.tools.restoring import with_restore
+from countermand.tools.raised_errors import ToolErrorClassifier
+from countermand.tools.refusals import RefusalMatchers, ResultCheck, matches
+from countermand.tools.restorable.creations import with_guarded_undo
+from countermand.tools.restorable.objects import ObjectAccessors, lock_of
+from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import (
-    Results,
+    ResultSerializer,
     as_text,
     failure_in,
     fault_in,
@@ -81,7 +78,7 @@ from countermand.tools.results import (
     is_sentence,
 )
 
-_PATIENT_TIMEOUT = timedelta(minutes=5)
+_LONG_TIMEOUT = timedelta(minutes=5)
 
 _ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
 
@@ -93,34 +90,34 @@ _OF_CONTEXT = {*_NAMES_OF_STEP, "principal", "reference", "undo_reference"}
 
 
 @dataclass(frozen=True)
-class Declaration:
+class ToolDeclaration:
     """The arguments of a decorator. ``compensable`` and ``EffectOptions`` describe those that are not listed here.
 
     Attributes:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
         access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
             A ``compensable`` tool with ``read=`` has both.
-        preview: For the SQL and file kits: shows what the undo of a committed call would do.
+        preview: For the SQL and file tools: shows what the undo of a committed call would do.
     """
 
-    effect: Effect
+    effect: EffectKind
     options: ToolOptions
     undo: Function | None = None
     probe: Function | None = None
     guarantees: Guarantees | None = None
     cost: Cost | Literal["free"] | None = None
     success: ResultCheck | None = None
-    refusals: Refusals = field(default_factory=Refusals)
+    refusals: RefusalMatchers = field(default_factory=RefusalMatchers)
     interrupts_first: bool = False
     alternatives: Collection[str] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
-    access: Access | None = None
-    preview: Callable[[StepContext], Awaitable[Outlook]] | None = None
+    access: ObjectAccessors | None = None
+    preview: Callable[[StepContext], Awaitable[UndoPreview]] | None = None
 
     @property
     def can_look_up(self) -> bool:
-        """Whether a call without an answer can be looked up, by a probe or by its object's value."""
+        """Whether a call without a response can be looked up, by a probe or by its object's value."""
         return self.probe is not None or (self.access is not None and self.access.write is not None)
 
     @property
@@ -128,7 +125,9 @@ class Declaration:
         """Whether the user's undo has the parameter ``result``."""
         return self.undo is not None and "result" in inspect.signature(self.undo).parameters
 
-    def check_result(self, result: object, content: object, arguments: Mapping[str, object], results: Results) -> None:
+    def check_result(
+        self, result: object, content: object, arguments: Mapping[str, object], results: ResultSerializer
+    ) -> None:
         """Raise the ``ToolError`` that a returned value means, unless it is a success.
 
         Args:
@@ -157,10 +156,10 @@ class Declaration:
     def is_ambiguous(self, content: object) -> bool:
         """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
         declares_nothing = self.success is None and self.refusals.errors is None
-        return declares_nothing and self.effect is not Effect.READ and is_sentence(content)
+        return declares_nothing and self.effect is not EffectKind.READ and is_sentence(content)
 
     @contextmanager
-    def classifying_errors(self, results: Results) -> Generator[None]:
+    def classifying_errors(self, results: ResultSerializer) -> Generator[None]:
         """Convert an exception of the tool's code, which no caller will see, to the ``ToolError`` that it means."""
         # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
         already_handled = sys.exception()
@@ -168,30 +167,30 @@ class Declaration:
         try:
             yield
         except Exception as error:
-            meaning = self.tool_error(error, results, already_handled, began=began)
-            if meaning is error:
+            tool_error = self.tool_error(error, results, already_handled, began=began)
+            if tool_error is error:
                 raise
-            if isinstance(meaning, ToolUnavailable) and not got_no_answer(error, already_handled):
+            if isinstance(tool_error, ToolUnavailable) and not got_no_response(error, already_handled):
                 # This may be a bug. The texts of its causes are left out, because a wrapper may hide a secret.
                 frames = "".join(traceback.format_tb(error.__traceback__))
                 log_for_saga(f"a tool has raised {type(error).__name__}: {as_one_line(error)}\n{frames.rstrip()}")
-            raise meaning from error
+            raise tool_error from error
 
     def _failure_in(self, result: object, content: object, arguments: Mapping[str, object]) -> str | None:
         """Quote a result that must not count as a success, such as ``{"ok": False}``; None for a success."""
-        if self.effect is Effect.READ:
+        if self.effect is EffectKind.READ:
             # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
             return None
         if self.success is None:
             return failure_in(content, arguments)
         return None if matches(self.success, result) else f"{as_text(content)!r:.120}"
 
-    def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ErrorRules:
-        """The rules for the error of an attempt. Pass ``sys.exception()`` from before the attempt."""
-        return ErrorRules(
+    def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ToolErrorClassifier:
+        """The classifier for an attempt's error. Pass ``sys.exception()`` from before the attempt."""
+        return ToolErrorClassifier(
             refusals=self.refusals.errors,
             guarantees=self.guarantees or Guarantees(),
-            is_read=self.effect is Effect.READ,
+            is_read=self.effect is EffectKind.READ,
             has_probe=self.can_look_up,
             forwards=self.forwards,
             already_handled=already_handled,
@@ -201,7 +200,7 @@ class Declaration:
     def tool_error(
         self,
         error: BaseException,
-        results: Results,
+        results: ResultSerializer,
         already_handled: BaseException | None = None,
         saga_id: str = "",
         *,
@@ -213,17 +212,17 @@ class Declaration:
         """
         if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
             return error
-        rules = self.error_rules(already_handled, saga_id)
+        classifier = self.error_rules(already_handled, saga_id)
         if began is not None:
-            rules = replace(rules, duration=timedelta(seconds=time.monotonic() - began))
-        meaning = rules.judge(error)
-        if isinstance(meaning, PartlyDone) and meaning.result is not None:
+            classifier = replace(classifier, duration=timedelta(seconds=time.monotonic() - began))
+        tool_error = classifier.judge(error)
+        if isinstance(tool_error, PartlyDone) and tool_error.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
-            meaning.result = results.record(meaning.result)
-        return meaning
+            tool_error.result = results.record(tool_error.result)
+        return tool_error
 
 
-def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpec:
+def complete(bare: ToolSpec, declared: ToolDeclaration, results: ResultSerializer) -> ToolSpec:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
     _check_alternatives(bare, declared.alternatives or ())
     if inspect.iscoroutinefunction(declared.record):
@@ -232,7 +231,7 @@ def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpe
     tool = replace(bare, restore=results.restore)
     undo = None
     if declared.undo is not None:
-        undo = _Undo(bare, declared.undo, declared, results)
+        undo = _UndoFunction(bare, declared.undo, declared, results)
         tool = undo.attach_to(tool)
     if declared.probe is not None:
         tool = _with_probe(tool, declared.probe, results)
@@ -264,14 +263,14 @@ def complete(bare: ToolSpec, declared: Declaration, results: Results) -> ToolSpe
 def _with_default_timeouts(tool: ToolSpec) -> Execution:
     """Give an effect long timeouts where giving up early would do harm, unless the user has chosen one."""
     execution = tool.execution
-    if tool.effect is Effect.READ or execution.timeout is not None:
+    if tool.effect is EffectKind.READ or execution.timeout is not None:
         return execution
     can_resolve_unknown_outcome = tool.repeatable or tool.probe is not None or tool.is_restorable
     if not can_resolve_unknown_outcome:
         # The undo's timeout follows this one.
-        return replace(execution, timeout=_PATIENT_TIMEOUT)
+        return replace(execution, timeout=_LONG_TIMEOUT)
     # An undo that times out continues in its thread, and would overlap with the next attempt.
-    return replace(execution, undo_timeout=execution.undo_timeout or _PATIENT_TIMEOUT)
+    return replace(execution, undo_timeout=execution.undo_timeout or _LONG_TIMEOUT)
 
 
 def _argument_names(tool: ToolSpec) -> set[str]:
@@ -299,10 +298,12 @@ def _without_undo_by_key(tool: ToolSpec) -> ToolSpec:
 # The undo.
 
 
-class _Undo:
+class _UndoFunction:
     """A user's undo function, and what follows from its parameters. Raises ``ToolDeclarationError``."""
 
-    def __init__(self, tool: ToolSpec, function: Function, declared: Declaration, results: Results) -> None:
+    def __init__(
+        self, tool: ToolSpec, function: Function, declared: ToolDeclaration, results: ResultSerializer
+    ) -> None:
         self._role = f"tool {tool.name!r}: its undo"
         self._declared = declared
         self._results = results
@@ -311,7 +312,7 @@ class _Undo:
         not_from_result = {"args", *self._arguments, *_OF_CONTEXT, UNDO_KEY}
         offered = {*not_from_result, "result", *results.fields}
         check_names_of_keys(function, offered, role=self._role)
-        self._callback = Callback.of(function, offered, tool.args, role=self._role)
+        self._callback = ToolCallback.of(function, offered, tool.args, role=self._role)
 
         # A field of the result that is named ``reference`` hides the step's, as an argument does.
         if "reference" in results.fields and "reference" not in self._arguments:
@@ -326,7 +327,7 @@ class _Undo:
 
     @property
     def works_by_key(self) -> bool:
-        """Whether the undo finds the effect by the call's key alone, and so can undo a call that gave no answer."""
+        """Whether the undo finds the effect by the call's key alone, and so can undo a call that got no response."""
         return self._names_step and not self._requires_result
 
     @property
@@ -357,7 +358,7 @@ class _Undo:
         """Whether the undo must not run without the result, even if its parameters would allow that."""
         if self._requires_result:
             return True
-        # Say the undo is ``def cancel(result: Booking | None)``, and the call gave no answer. Without another way to
+        # Say the undo is ``def cancel(result: Booking | None)``, and the call got no response. Without another way to
         # find the effect, that undo could only take None to mean that there is no effect.
         has_other_way = self._is_keyed or self._takes_reference or self._declared.probe is not None
         return bool(self._from_result) and not has_other_way
@@ -396,7 +397,7 @@ class _Undo:
         """Return a copy of a tool that has this undo."""
 
         # Whoever approves a call reads what its undo does. A bound method could not take the user's docstring.
-        async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> UndoResult:
             return await self._run(call, args, recorded)
 
         undo.__doc__ = inspect.getdoc(self._callback.function)
@@ -411,18 +412,18 @@ class _Undo:
             undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}",
         )
 
-    async def _run(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+    async def _run(self, call: StepContext, args: BaseModel, recorded: BaseModel | None) -> UndoResult:
         """Call the user's undo with the values that it asks for."""
         can_be_polled = self._is_keyed or "undo_reference" in self._callback.needs
         if call.undo_reference is not None and not can_be_polled:
             # This undo has returned ``Pending`` before. Calling it again could make a second refund. So the wait ends
-            # only with a ``Completion``: a report from outside, such as the provider's webhook.
+            # only with a ``StepCompletion``: a report from outside, such as the provider's webhook.
             raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
 
         result = self._result_of_call(recorded)
         fields = {name: field_of(result, name) for name in self._from_result - {"result"}}
         returned = await self._callback({**values_for(args, call), **fields, "result": result})
-        return _as_undone(finished(returned), args, effect_is_known=recorded is not None)
+        return _as_undo_result(finished(returned), args, effect_is_known=recorded is not None)
 
     def _result_of_call(self, recorded: BaseModel | None) -> object:
         """The value for the parameter ``result``. ``recorded`` is None if the saga has no result of the call."""
@@ -448,58 +449,60 @@ class _Undo:
             return None
 
 
-def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> Undone:
-    """Convert an undo's return value to ``Undone``. Raise if it reports a failure, as some clients' results do."""
+def _as_undo_result(returned: object, args: BaseModel, *, effect_is_known: bool) -> UndoResult:
+    """Convert an undo's return value to ``UndoResult``. Raise if it reports a failure, as some clients' results do."""
     # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
     echoed = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
     # An undo that sends several requests may return all their responses.
-    answers = cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]
-    for answer in answers:
-        if failure := failure_in(answer, echoed):
+    responses = cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]
+    for response in responses:
+        if failure := failure_in(response, echoed):
             raise ToolUnavailable(f"the undo returned {failure}")
 
     if returned is False:
         # False may mean "failed" or "nothing to undo". If the call is known to have had an effect, assume the worse.
         if effect_is_known:
-            raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
-        return Undone(effective=False)
-    return returned if isinstance(returned, Undone) else Undone(effective=True)
+            raise ToolRefused(
+                "the undo returned False: if there was nothing to undo, return UndoResult(effective=False)"
+            )
+        return UndoResult(effective=False)
+    return returned if isinstance(returned, UndoResult) else UndoResult(effective=True)
 
 
 # The probe, the price and the preview.
 
 
-def _with_probe(tool: ToolSpec, function: Function, results: Results) -> ToolSpec:
+def _with_probe(tool: ToolSpec, function: Function, results: ResultSerializer) -> ToolSpec:
     """Attach a user's function that looks up a call at its provider."""
     role = f"tool {tool.name!r}: its probe"
     offered = {"args", *_argument_names(tool), *_OF_CONTEXT}
     check_names_of_keys(function, offered, role=role)
-    callback = Callback.of(function, offered, tool.args, role=role)
+    callback = ToolCallback.of(function, offered, tool.args, role=role)
 
-    async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    async def probe(call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
         if call.has_equal_effect:
             raise ToolRefused(
                 "its probe can't tell the call from an equal effect that existed before: check it at the provider"
             )
         values = values_for(args, call)
         if callback.needs == {"reference"} and values["reference"] is None:
-            # The answer with the reference was lost, and finding nothing under None proves nothing.
-            return Probed(ProbeAnswer.UNKNOWN)
-        return _as_probed(await callback(values), args, results)
+            # The response with the reference was lost, and finding nothing under None proves nothing.
+            return ProbeResult(ProbeAnswer.UNKNOWN)
+        return _as_probe_result(await callback(values), args, results)
 
     identifies_call = bool(callback.needs & {*_NAMES_OF_STEP, "reference"})
     return replace(tool, probe=probe, probes_by_arguments=not identifies_call)
 
 
-def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[BaseModel]:
-    """Convert a probe's return value: the call's result, True, a false value for "no effect", or a ``Probed``."""
+def _as_probe_result(answer: object, args: BaseModel, results: ResultSerializer) -> ProbeResult[BaseModel]:
+    """Convert a probe's return value: the call's result, True, a false value for "no effect", or a ``ProbeResult``."""
     if isinstance(answer, Failed):
-        return Probed(ProbeAnswer.NOT_LANDED, failure=answer.reason)
-    if isinstance(answer, Probed):
-        probed = cast("Probed[Any]", answer)
+        return ProbeResult(ProbeAnswer.NOT_LANDED, failure=answer.reason)
+    if isinstance(answer, ProbeResult):
+        probed = cast("ProbeResult[Any]", answer)
         if probed.result is None:
             return probed
-        return Probed(probed.answer, results.record(probed.result))
+        return ProbeResult(probed.answer, results.record(probed.result))
 
     # An instance of the tool's own result model is the call's result, even if a field of it looks like an error.
     if not isinstance(answer, results.model):
@@ -511,17 +514,17 @@ def _as_probed(answer: object, args: BaseModel, results: Results) -> Probed[Base
     # Use the length where there is one: a data frame has no truth value.
     is_found = len(answer) > 0 if isinstance(answer, Sized) else bool(finished(answer))
     if not is_found:
-        return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
     if answer is True:
         # The probe has found the effect, but does not know the call's result.
-        return Probed(ProbeAnswer.LANDED, results.record_found(None))
-    return Probed(ProbeAnswer.LANDED, results.record(answer))
+        return ProbeResult(ProbeAnswer.LANDED, results.record_found(None))
+    return ProbeResult(ProbeAnswer.LANDED, results.record(answer))
 
 
 def _price(tool: ToolSpec, function: Function) -> Callable[[BaseModel], Awaitable[Money]]:
     """Wrap a user's price function. It gets only arguments, because the policy needs the price before the step."""
     offered = {"args", *_argument_names(tool)}
-    callback = Callback.of(function, offered, tool.args, role=f"tool {tool.name!r}: its price")
+    callback = ToolCallback.of(function, offered, tool.args, role=f"tool {tool.name!r}: its price")
 
     async def price(args: BaseModel) -> Money:
         return Money.model_validate(await callback(values_for(args)))
@@ -529,10 +532,10 @@ def _price(tool: ToolSpec, function: Function) -> Callable[[BaseModel], Awaitabl
     return price
 
 
-def _with_preview(tool: ToolSpec, look: Callable[[StepContext], Awaitable[Outlook]]) -> ToolSpec:
-    """Attach a kit's preview. A kit keeps its own record under the step's key, so it needs only the context."""
+def _with_preview(tool: ToolSpec, preview_call: Callable[[StepContext], Awaitable[UndoPreview]]) -> ToolSpec:
+    """Attach a SQL or file tool's preview. It needs only the context, since it finds its record by the step's key."""
 
-    async def preview(call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Outlook:
-        return await look(call)
+    async def preview(call: StepContext, _args: BaseModel, _result: BaseModel | None) -> UndoPreview:
+        return await preview_call(call)
 
     return replace(tool, preview=preview)

@@ -1,7 +1,7 @@
 """Undo for the file tools of ``deepagents`` and of LangChain's toolkit, neither of which is imported.
 
-Each call has a folder under its key, with copies of its files and a ``_Record``. The process may die at any moment, so
-the record's phase is saved before each change to the user's files::
+Each call has a folder under its key, with copies of its files and a ``_FileChangeRecord``. The process may die at any
+moment, so the record's phase is saved before each change to the user's files::
 
     new ──> started ──> done ──> undoing ──> closed
             copies are  the tool  files are   nothing of the call remains;
@@ -31,13 +31,13 @@ from langgraph.prebuilt import ToolRuntime
 from pydantic import AfterValidator, BaseModel, create_model
 
 from countermand._files import make_private_folder
-from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.changed_values import ChangedValue, UndoPreview
+from countermand.saga.model.conflicts import Conflict, FieldDifference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
-from countermand.saga.model.options import Guarantees
-from countermand.saga.model.outlook import Cell, Outlook
-from countermand.saga.model.types import StepContext, Undone
+from countermand.saga.model.tool_options import Guarantees
+from countermand.saga.model.types import StepContext, UndoResult
 from countermand.tools.adapters.saga_tool import error_in, text_of
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 
 __all__ = ["undoable"]
 
@@ -167,14 +167,14 @@ def _relative_path(given: str, root: Path) -> str:
     return str(path)
 
 
-class _Record(BaseModel):
+class _FileChangeRecord(BaseModel):
     """What is known of one call. The module's docstring explains the phases, and ``_state_of`` the states.
 
     Attributes:
         before: The state of each file that the call changes. The copy of the n-th file is named ``n``, from 0.
         after: The states that the call has left; empty until it has ended.
         folders: The folders that the call has to create, innermost first.
-        result: The tool's answer, for a repeat of the call.
+        result: The tool's result, for a repeat of the call.
     """
 
     phase: Literal["new", "started", "done", "undoing", "closed"] = "new"
@@ -183,7 +183,7 @@ class _Record(BaseModel):
     folders: list[Path] = []
     result: str = ""
 
-    def save(self, folder: Path, **changes: object) -> "_Record":
+    def save(self, folder: Path, **changes: object) -> "_FileChangeRecord":
         """Write and return a changed copy. It replaces the old file in one step, so a crash leaves a whole record."""
         record = self.model_copy(update=changes)
         (folder / "next").write_text(record.model_dump_json(), "utf-8")
@@ -273,7 +273,7 @@ def _check_paths(root: Path, paths: Sequence[Path]) -> None:
             raise ToolRefused(f"both paths name {name}")
 
 
-def _save_copies(folder: Path, paths: Sequence[Path]) -> _Record:
+def _save_copies(folder: Path, paths: Sequence[Path]) -> _FileChangeRecord:
     """Copy the files that a call is about to change into its folder, and record the call as started."""
     before: dict[Path, str] = {}
     for number, path in enumerate(dict.fromkeys(paths)):
@@ -289,27 +289,27 @@ def _save_copies(folder: Path, paths: Sequence[Path]) -> _Record:
     new_folders: list[Path] = []
     for path in paths:
         new_folders += [parent for parent in path.parents if not parent.exists()]
-    return _Record().save(folder, phase="started", before=before, folders=new_folders)
+    return _FileChangeRecord().save(folder, phase="started", before=before, folders=new_folders)
 
 
 # The undo, its preview, and the probe.
 
 
-def restore_files(call: StepContext, result: object) -> Undone:
+def restore_files(call: StepContext, result: object) -> UndoResult:
     """Restore the files as they were before the call, unless somebody has changed them since."""
     with _opened(call.step_key) as (folder, record):
         # Without a record, either the call never arrived, or its record is lost. A result proves that it arrived.
         if record.phase == "new" and result is not None:
             raise _copies_missing(folder)
         _restore(folder, record, call.overwrite)
-        return Undone(effective=record.phase not in {"new", "closed"})
+        return UndoResult(effective=record.phase not in {"new", "closed"})
 
 
 def _copies_missing(folder: Path) -> ToolRefused:
     return ToolRefused(f"the call's copies are not in {folder}: they have expired, or are on another machine")
 
 
-def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> None:
+def _restore(folder: Path, record: _FileChangeRecord, overwrite: str | None = None) -> None:
     """Put a call's files back, remove its new folders, and close its record. This is safe to repeat after a crash.
 
     ``overwrite`` is the fingerprint of a conflict that an operator has chosen to overwrite.
@@ -334,21 +334,25 @@ def _restore(folder: Path, record: _Record, overwrite: str | None = None) -> Non
             created.rmdir()
     _sync(*(path.parent for path in (*to_restore, *record.folders)))
 
-    _Record().save(folder, phase="closed")
+    _FileChangeRecord().save(folder, phase="closed")
     for saved in folder.glob("[0-9]"):
         saved.unlink()
 
 
 def _check_no_conflict(
-    folder: Path, record: _Record, current: Mapping[Path, str], to_restore: Sequence[Path], overwrite: str | None
+    folder: Path,
+    record: _FileChangeRecord,
+    current: Mapping[Path, str],
+    to_restore: Sequence[Path],
+    overwrite: str | None,
 ) -> None:
     """Raise ``UndoConflict`` if the files are not as the call has left them, unless an operator has accepted that."""
     if not to_restore:
         return
-    # After a crash in an undo, some files are restored already. That is no change by somebody else.
+    # After a crash in an undo, some files are restored already. That is not a change by somebody else.
     compared = to_restore if record.phase == "undoing" else list(current)
     without_folder = [path for path in to_restore if not path.parent.is_dir()]
-    # A call that was cut off has no states in ``after``. Any difference may then be a person's work.
+    # An interrupted call has no states in ``after``. Any difference may then be a person's work.
     changed = [path for path in compared if current[path] != record.after.get(path) or path in without_folder]
     if not changed:
         return
@@ -373,24 +377,26 @@ def _put_back(saved: Path, path: Path) -> None:
     temporary.replace(path)
 
 
-async def _preview(call: StepContext) -> Outlook:
+async def _preview(call: StepContext) -> UndoPreview:
     """Show what the undo of a committed call would find."""
 
-    def look() -> Outlook:
+    def build_preview() -> UndoPreview:
         with _opened(call.step_key) as (folder, record):
             if record.phase == "new":
                 raise _copies_missing(folder)
             current = record.current_states()
             differences = [_difference(record, path, current) for path in current]
             # The record of a call that was undone lists no files.
-            return Outlook(is_gone=not differences, cells=tuple(Cell.of("file", each) for each in differences))
+            return UndoPreview(
+                is_gone=not differences, cells=tuple(ChangedValue.of("file", each) for each in differences)
+            )
 
-    return await asyncio.to_thread(look)
+    return await asyncio.to_thread(build_preview)
 
 
-def _difference(record: _Record, path: Path, current: Mapping[Path, str]) -> Difference:
+def _difference(record: _FileChangeRecord, path: Path, current: Mapping[Path, str]) -> FieldDifference:
     """The three states of a file, for a person to read. None means that there is no file, or no known state."""
-    return Difference(
+    return FieldDifference(
         name=str(path),
         old=record.before[path] or None,
         ours=record.after.get(path) or None,
@@ -464,7 +470,7 @@ def _home() -> Path:
 
 
 @contextmanager
-def _opened(key: str) -> Generator[tuple[Path, _Record]]:
+def _opened(key: str) -> Generator[tuple[Path, _FileChangeRecord]]:
     """Yield a call's folder and record, under a lock that the calls, undos and probes of all processes share."""
     folder = _home() / sha256(key.encode()).hexdigest()[:32]
     make_private_folder(folder)
@@ -472,7 +478,7 @@ def _opened(key: str) -> Generator[tuple[Path, _Record]]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         _remove_expired(folder.parent, int(time.time() // _DAY))
         saved = folder / "record"
-        record = _Record.model_validate_json(saved.read_bytes()) if saved.exists() else _Record()
+        record = _FileChangeRecord.model_validate_json(saved.read_bytes()) if saved.exists() else _FileChangeRecord()
         yield folder, record
 
 

@@ -1,7 +1,7 @@
 """Which tools this process has declared under a name.
 
 A model's message and a policy's rule have only a tool's name, and a subagent or a hand-written tool node does not show
-its tools. A decorator does not know its application either, so this record belongs to the process. It holds the tools
+its tools. A decorator does not know its application either, so this index belongs to the process. It holds the tools
 weakly, since some are made for one request. Read their options here, but never run them: they may be another user's.
 The tools that an application may run are in its ``ToolRegistry``.
 """
@@ -12,12 +12,12 @@ from weakref import WeakValueDictionary
 
 from temporalio import workflow
 
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind
 
 
 @dataclass
-class _Name:
+class _NameEntry:
     """What was declared under one name.
 
     Attributes:
@@ -33,15 +33,15 @@ class _Name:
     )
 
 
-_names: dict[str, _Name] = {}
+_names: dict[str, _NameEntry] = {}
 _successors: dict[str, set[str]] = {}
 """For each former name, the names of the tools that list it in ``formerly``."""
 
 _lock = threading.Lock()
 
 
-def note(tool: ToolSpec, *, is_composite: bool = False) -> None:
-    """Note that a tool was declared."""
+def record(tool: ToolSpec, *, is_composite: bool = False) -> None:
+    """Add a declared tool to the index."""
     if workflow.unsafe.in_sandbox():
         # The sandbox runs a workflow's module again. Its tools are copies that nothing calls.
         return
@@ -49,8 +49,8 @@ def note(tool: ToolSpec, *, is_composite: bool = False) -> None:
     # ``variants`` treats tools with the same text as one.
     options = f"{tool!r} {tool.args.model_fields!r}"
     with _lock:
-        name = _names.setdefault(tool.name, _Name())
-        if tool.effect is not Effect.READ:
+        name = _names.setdefault(tool.name, _NameEntry())
+        if tool.effect is not EffectKind.READ:
             name.has_effect = True
         name.is_composite |= is_composite
         name.alive[options, id(tool)] = tool

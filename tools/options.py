@@ -14,18 +14,18 @@ from typing import Any, Literal, get_args
 from pydantic import AwareDatetime, FutureDatetime, PastDatetime
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.locks import FIELD
-from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
-from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.lock_names import FIELD
+from countermand.saga.model.tool_options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.types import (
-    Effect,
+    EffectKind,
     JsonObject,
     Principal,
 )
 from countermand.saga.policy.ownership import field_names, fields_of, kinds_in
-from countermand.tools.functions import (
-    Callback,
+from countermand.tools.callbacks import (
     Function,
+    ToolCallback,
 )
 
 _LINKS = frozenset({"url", "urls", "uri"})
@@ -65,13 +65,13 @@ def _check_fits_effect(tool: ToolSpec, options: ToolOptions) -> None:
     name = f"tool {tool.name!r}"
     if unknown := options.keys() - ToolOptions.__optional_keys__:
         raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see ToolOptions and EffectOptions")
-    if tool.effect is Effect.COMPENSABLE and tool.undo is None:
+    if tool.effect is EffectKind.COMPENSABLE and tool.undo is None:
         raise ToolDeclarationError(
             f"{name} is compensable but has no compensation: pass undo=, or declare it as a read"
         )
-    if tool.effect is not Effect.COMPENSABLE and tool.undo is not None:
+    if tool.effect is not EffectKind.COMPENSABLE and tool.undo is not None:
         raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
-    if options.get("outbox") and tool.effect is not Effect.IRREVERSIBLE:
+    if options.get("outbox") and tool.effect is not EffectKind.IRREVERSIBLE:
         raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
 
 
@@ -84,7 +84,7 @@ def _check_execution(tool: ToolSpec, execution: Execution) -> None:
 
 def _check_read(tool: ToolSpec, options: ToolOptions) -> None:
     """Reject the options of a read that only an effect can use."""
-    if tool.effect is not Effect.READ:
+    if tool.effect is not EffectKind.READ:
         return
     name = f"tool {tool.name!r}"
     if options.get("monitoring", Monitoring()) != Monitoring():
@@ -134,7 +134,7 @@ def _lock_templates(tool: ToolSpec, locks: str | Sequence[str]) -> tuple[str, ..
     if callable(locks):
         raise ToolDeclarationError(f'{name}: locks takes templates over its arguments, such as "account:{{source}}"')
     templates = _as_tuple(locks)
-    if templates and tool.effect is Effect.READ:
+    if templates and tool.effect is EffectKind.READ:
         raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove locks=")
 
     for template in templates:
@@ -168,7 +168,7 @@ def _lock_problem(template: str, schema: JsonObject) -> str:
 def _once_per(tool: ToolSpec, given: str | Sequence[str]) -> tuple[str, ...]:
     """Check the option ``once_per``, and return the names of its arguments."""
     name = f"tool {tool.name!r}"
-    if tool.effect is Effect.READ:
+    if tool.effect is EffectKind.READ:
         raise ToolDeclarationError(f"{name} only reads, so it has no effect to repeat: remove once_per=")
     if callable(given) or not given:
         raise ToolDeclarationError(f'{name}: once_per takes the names of arguments, such as ["order_id"]')
@@ -244,7 +244,7 @@ def _sensitive_arguments(tool: ToolSpec, trust: Trust) -> tuple[str, ...]:
     """The sensitive arguments, each under its name and its aliases: a call may use any of these spellings."""
     if trust.sensitive is not None:
         chosen = frozenset(trust.sensitive)
-    elif tool.effect is Effect.READ:
+    elif tool.effect is EffectKind.READ:
         chosen = _LINKS
     else:
         return ()
@@ -284,15 +284,15 @@ def _with_owner_checks(tool: ToolSpec[ArgsT, ResultT], owns: Mapping[str, Functi
     return replace(tool.with_argument_ids(checked), owns=is_owner, owner_kinds=needed_kinds)
 
 
-def _owner_callback(kind: str, function: Function, tool_label: str) -> Callback:
+def _owner_callback(kind: str, function: Function, tool_label: str) -> ToolCallback:
     """Match the parameters of a function in ``owns``. Any parameter that ends with ``_ids`` can be filled."""
     parameters = inspect.signature(function).parameters if callable(function) else ()
     lists_of_ids = [parameter for parameter in parameters if parameter.endswith("_ids")]
     offered = {f"{kind}_id", "principal", *lists_of_ids}
     # Such a function can't ask for the call's arguments, so ``Trust`` only fills the place of their model.
-    return Callback.of(function, offered, Trust, role=f"{tool_label}: owns[{kind!r}]")
+    return ToolCallback.of(function, offered, Trust, role=f"{tool_label}: owns[{kind!r}]")
 
 
-def _kinds_needed_by(callback: Callback) -> tuple[str, ...]:
+def _kinds_needed_by(callback: ToolCallback) -> tuple[str, ...]:
     """The kinds of returned ids that a function in ``owns`` asks for: ``customer`` for ``customer_ids``."""
     return tuple(sorted(name.removesuffix("_ids") for name in callback.needs if name.endswith("_ids")))

@@ -1,7 +1,8 @@
 """The options ``refusals`` and ``success``: how a tool says that its call had no effect, or had its effect.
 
 ``refusals`` is one collection, as in ``refusals=[CardError, is_declined]``. Its members are used at different moments:
-the exception classes when the tool has raised (``tools/errors.py``), and the functions when it has returned.
+the exception classes when the tool has raised (``tools/raised_errors.py``), and the functions when it has
+returned.
 """
 
 import inspect
@@ -18,7 +19,7 @@ _ADVICE = "pass a list of exception classes, and of functions that take a result
 
 
 @dataclass(frozen=True)
-class Refusals:
+class RefusalMatchers:
     """The members of the option, sorted by their kind.
 
     Attributes:

@@ -18,7 +18,7 @@ from typing import cast
 from weakref import WeakValueDictionary
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import Declared, ToolSpec
+from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
 from countermand.saga.model.toolset import Toolset, has_lifespan
 from countermand.tools import name_index
 
@@ -37,11 +37,11 @@ class ToolRegistry:
 
     def __init__(self, given: Toolset) -> None:
         self.given = given
-        self.added: dict[str, Declared] = {}
+        self.added: dict[str, DeclaredTool] = {}
         # The names under which ``add`` accepts another tool; see ``allow_replacements``.
         self._replaceable: set[str] = set()
         # The latest tool of each name that ``discover`` has accepted, and all of them by their ``id()``.
-        self._discovered: dict[str, Declared] = {}
+        self._discovered: dict[str, DeclaredTool] = {}
         self._ever_discovered = WeakValueDictionary[int, ToolSpec]()
         self._ambiguous: set[str] = set()
         # The names of the tools that were discovered only by a call, and are in no wrapped graph.
@@ -74,7 +74,7 @@ class ToolRegistry:
         """Let each added tool be added once more, as by a server's lifespan that runs again."""
         self._replaceable = set(self.added)
 
-    def discover(self, tools: Iterable[Declared], *, at_startup: bool = False) -> None:
+    def discover(self, tools: Iterable[DeclaredTool], *, at_startup: bool = False) -> None:
         """Register the module-level tools among these; all of them ``at_startup``, when there is no request yet."""
         for declared in tools:
             tool = declared.declaration
@@ -92,7 +92,7 @@ class ToolRegistry:
         self._ever_discovered.update(other._ever_discovered)  # noqa: SLF001
         self._ambiguous |= other._ambiguous  # noqa: SLF001
 
-    def _accept(self, declared: Declared) -> None:
+    def _accept(self, declared: DeclaredTool) -> None:
         tool = declared.declaration
         earlier = self._discovered.get(tool.name, declared).declaration
         # A notebook's cell that runs again replaces its tool. But say one run of a script has declared both, in a loop
@@ -116,12 +116,12 @@ class ToolRegistry:
             return declared.declaration.under_former_name(name)
         return declared.declaration
 
-    def registered_later(self) -> dict[str, Declared]:
+    def registered_later(self) -> dict[str, DeclaredTool]:
         """The tools that were added or discovered so far, by name."""
         names = [*self.added, *self._discovered.copy()]
         return {name: declared for name in names if (declared := self._find_later(name))}
 
-    def _find_later(self, name: str) -> Declared | None:
+    def _find_later(self, name: str) -> DeclaredTool | None:
         if name in self.added:
             return self.added[name]
         declared = self._discovered.get(name)
@@ -156,7 +156,7 @@ class ToolRegistry:
         is_explicit = name in self.given or name in self.added
         return self.find(name) is None or (name in self._only_called and not is_explicit)
 
-    def note_call(self, tool: ToolSpec) -> None:
+    def record_call(self, tool: ToolSpec) -> None:
         """Warn, once for each name, if another process would need a tool that is called, and would not find it."""
         found = self.find(tool.name)
         if found is tool:
@@ -202,7 +202,7 @@ def _variable_in(namespace: Mapping[str, object], tool: ToolSpec) -> str | None:
     for name, value in dict(namespace).items():
         # A variable may be a proxy, which fails outside of a request. Even ``isinstance`` would read an attribute.
         is_declared = isinstance(getattr(type(value), "declaration", None), property)
-        if is_declared and cast("Declared", value).declaration is tool:
+        if is_declared and cast("DeclaredTool", value).declaration is tool:
             return name
         if type(value) is Toolset and any(member is tool for member in value.with_former_names):
             return name

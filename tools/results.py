@@ -25,7 +25,7 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 from countermand.saga.model.types import JsonObject
-from countermand.saga.pipeline.faults import got_no_answer, is_server_error
+from countermand.saga.pipeline.http_and_network_errors import got_no_response, is_server_error
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
 """In an undo: ``[result]`` with the very object that its call has returned, if this process has made the call.
@@ -62,10 +62,10 @@ _FAULT_TEXT = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-"""Matches the words of common clients for a request that has got no answer, or a server error."""
+"""Matches the words of common clients for a request that got no response, or a server error."""
 
 
-class Results:
+class ResultSerializer:
     """Records and restores the results of a function that returns a pydantic model.
 
     Attributes:
@@ -147,7 +147,7 @@ def fault_in(returned: object, arguments: Mapping[str, object]) -> bool:
         returned: The value, such as ``{"error": "timed out"}``, or the text of a ``ToolException``.
         arguments: The call's arguments. Words that only echo them don't count.
     """
-    if is_server_error(returned) or (isinstance(returned, BaseException) and got_no_answer(returned, None)):
+    if is_server_error(returned) or (isinstance(returned, BaseException) and got_no_response(returned, None)):
         return True
     echoed = as_text(arguments).casefold()
     text = as_text(returned)[:SEARCHED_CHARACTERS]

@@ -16,10 +16,10 @@ from pydantic import Field
 from temporalio import activity
 from temporalio.client import Client
 
-from countermand.saga.history.requests import StoredData, if_found, read_start_input
+from countermand.saga.history.temporal_queries import StoredData, if_found, read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 
 MAX_FILE_BYTES = 20_000_000
 MAX_ATTACHMENTS = 10
@@ -31,8 +31,8 @@ _KEY = "countermand_attachments"
 """The key of the attachment references in a message's ``additional_kwargs``."""
 
 
-class Attachment(Frozen):
-    """The reference to a stored file; ``Chat.attach`` returns it."""
+class AttachmentRef(FrozenModel):
+    """The reference to a stored file; ``ChatClient.attach`` returns it."""
 
     id: uuid.UUID
     name: str = Field(max_length=255)
@@ -50,13 +50,15 @@ class Attachment(Frozen):
         return [f"file/{tenant}/{self.id}/{part}" for part in range(self.parts)]
 
 
-Attachments = Annotated[tuple[Attachment, ...], Field(max_length=MAX_ATTACHMENTS, exclude_if=lambda files: not files)]
+Attachments = Annotated[
+    tuple[AttachmentRef, ...], Field(max_length=MAX_ATTACHMENTS, exclude_if=lambda files: not files)
+]
 """The files of a message, as a field of a model. The field is not serialized if there are none."""
 
 
 async def store_file(
     client: Client, content: bytes, *, name: str, mime_type: str, tenant: str, task_queue: str
-) -> Attachment:
+) -> AttachmentRef:
     """Store a file. Raises ``CountermandError`` if it is empty or too large."""
     if not 0 < len(content) <= MAX_FILE_BYTES:
         raise CountermandError(f"{name} has {len(content):,} bytes: attach a file of 1 to {MAX_FILE_BYTES:,} bytes")
@@ -67,14 +69,14 @@ async def store_file(
     encoded = b64encode(content).decode()
     parts = [encoded[start : start + _PART] for start in range(0, len(encoded), _PART)]
     sha256 = hashlib.sha256(content).hexdigest()
-    attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts), sha256=sha256)
+    attachment = AttachmentRef(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts), sha256=sha256)
 
     for workflow_id, part in zip(attachment.workflow_ids(tenant), parts, strict=True):
         await client.start_workflow(StoredData.run, part, id=workflow_id, task_queue=task_queue)
     return attachment
 
 
-def user_message(text: str, attachments: Sequence[Attachment]) -> HumanMessage:
+def user_message(text: str, attachments: Sequence[AttachmentRef]) -> HumanMessage:
     """Build a user's message that holds references to its attachments, not their content."""
     references = [attachment.model_dump(mode="json") for attachment in attachments]
     return HumanMessage(text, additional_kwargs={_KEY: references} if references else {})
@@ -90,10 +92,12 @@ class AttachmentReader:
         """Return the message with its attachment references replaced by content blocks that hold the files."""
         if _KEY not in message.additional_kwargs:
             return message
-        files = [await self._block(Attachment.model_validate(file), tenant) for file in message.additional_kwargs[_KEY]]
+        files = [
+            await self._block(AttachmentRef.model_validate(file), tenant) for file in message.additional_kwargs[_KEY]
+        ]
         return HumanMessage([*files, {"type": "text", "text": message.text}])
 
-    async def _block(self, file: Attachment, tenant: str) -> dict[str, Any]:
+    async def _block(self, file: AttachmentRef, tenant: str) -> dict[str, Any]:
         """Return a file as one of LangChain's content blocks."""
         content = await self._read_base64(file, tenant)
         if content is None:
@@ -105,7 +109,7 @@ class AttachmentReader:
             return {"type": kind, "base64": content, "mime_type": file.mime_type}
         return {"type": "file", "base64": content, "mime_type": file.mime_type, "filename": file.name}
 
-    async def _read_base64(self, file: Attachment, tenant: str) -> str | None:
+    async def _read_base64(self, file: AttachmentRef, tenant: str) -> str | None:
         """Join a file's parts, from the cache or from Temporal; None if a part has expired."""
         content = ""
         for part_id in file.workflow_ids(tenant):

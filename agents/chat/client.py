@@ -2,13 +2,10 @@
 
 A turn can take days, so sending a message and getting its answer are separate steps::
 
-    ticket = await chat.say(Say(text="Book the Ritz"))    # returns once the session has queued the message
-    result = await chat.result(ticket)                    # any process that has the ticket can wait for it
+    ticket = await chat.say(SendMessageRequest(text="Book the Ritz"))  # returns once the message is queued
+    result = await chat.result(ticket)  # any process that has the ticket can wait for it
 
-``Editing`` replaces an earlier message, after undoing what that message and the later ones have done.
-
-A saga's *ledger* is its list of steps, as its report shows it. The *feed* is a stream in Redis that carries a model's
-words as they arrive.
+``PendingMessageEdit`` replaces an earlier message, after undoing what that message and the later ones did.
 """
 
 import asyncio
@@ -33,22 +30,32 @@ from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.chat.attachments import (
-    Attachment,
+    AttachmentRef,
     Attachments,
     store_file,
 )
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.session import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
-from countermand.agents.chat.session_state import MAX_INLINE, Edit, Say, SessionInput, StoredText, TurnState, TurnTicket
-from countermand.agents.chat.session_turn import turn_id_of
+from countermand.agents.chat.session_state import (
+    MAX_INLINE,
+    AcceptedTurn,
+    MessageEditRequest,
+    SendMessageRequest,
+    SessionInput,
+    StoredTextRef,
+    TurnState,
+)
 from countermand.agents.chat.store import TEXT
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TOOL_MISSING, TurnInput, TurnResult
-from countermand.agents.messages import Withdrawn, WithdrawnEffect, cut_text
-from countermand.cache.feed import BEGINNING, Feed
+from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
+from countermand.agents.chat.workflows.chat_session import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.chat.workflows.session_turn import turn_id_of
+from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
+from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.requests import (
+from countermand.saga.history.restore_markers import STOPPED
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.temporal_queries import (
     StoredData,
     bounded_gather,
     follow_history,
@@ -56,18 +63,16 @@ from countermand.saga.history.requests import (
     owned_by,
     read_start_input,
 )
-from countermand.saga.history.restored import STOPPED
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.errors import CountermandError, IdempotencyError
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
-from countermand.saga.model.types import Effect, Principal, SagaOptions
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.recovery.sagas import read_report, read_saga
+from countermand.saga.model.tool_descriptor import describe_undo
+from countermand.saga.model.types import EffectKind, Principal, SagaOptions
+from countermand.saga.recovery.saga_reader import read_report, read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, tools_for
-from countermand.saga.requests import check_key
 from countermand.saga.revocation.client import revoke
 
 POLL_INTERVAL = timedelta(milliseconds=100)
@@ -93,7 +98,7 @@ class SessionBusy(CountermandError):
     """Too many messages are waiting: send it again when a turn has ended."""
 
 
-class NotEditable(CountermandError):
+class MessageNotEditable(CountermandError):
     """The message can't be edited, or not now; the conversation was not cut back."""
 
 
@@ -101,7 +106,7 @@ class ToolNotServed(CountermandError):
     """The graph uses a tool that the worker does not serve; the turn was not started."""
 
 
-class TurnLost(CountermandError):
+class TurnTerminated(CountermandError):
     """The turn's workflow was terminated; recovery undoes its effects."""
 
 
@@ -111,7 +116,7 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Chat:
+class ChatClient:
     """A client's view of one session."""
 
     client: Client
@@ -121,13 +126,13 @@ class Chat:
     model: str = ""
     options: SagaOptions = field(default_factory=SagaOptions)
     tenant: str = "default"
-    feed: Feed | None = None
+    feed: SessionFeed | None = None
 
     def __post_init__(self) -> None:
         if self.session in RESERVED:
             raise CountermandError(f"the session name {self.session!r} is reserved: choose another one")
 
-    async def say(self, message: Say, idempotency_key: str | None = None) -> TurnTicket:
+    async def say(self, message: SendMessageRequest, idempotency_key: str | None = None) -> AcceptedTurn:
         """Send a message, and start the session if it does not exist; returns without waiting for the answer.
 
         Raises:
@@ -135,7 +140,7 @@ class Chat:
             SessionBusy: Too many messages are waiting.
             ToolNotServed: The graph uses a tool that the worker does not serve.
             IdempotencyError: Its user has used the key for another message in this session.
-            NotEditable: It is an edit that the session refuses.
+            MessageNotEditable: It is an edit that the session refuses.
         """
         if idempotency_key is not None:
             # The user is part of the id, so that two users of one session can choose the same key.
@@ -150,18 +155,18 @@ class Chat:
             # The session has to learn of the turn's end first: if the turn was rolled back, the message runs again.
             await asyncio.sleep(POLL_INTERVAL.total_seconds())
 
-    async def _is_outdated(self, ticket: TurnTicket) -> bool:
-        """Whether a repeated message got a turn that the session takes for running, although it has ended."""
+    async def _is_outdated(self, ticket: AcceptedTurn) -> bool:
+        """Whether a repeated message got a turn that has ended, but that the session still considers running."""
         if not ticket.is_repeat or ticket.state is not TurnState.RUNNING:
             return False
         turn = await describe_workflow(self.client, ticket.saga_id)
         return turn is not None and turn.close_time is not None
 
-    async def _shortened(self, message: Say) -> Say:
+    async def _shortened(self, message: SendMessageRequest) -> SendMessageRequest:
         """Store a long text in a workflow of its own, so that the session's history does not grow with it."""
         if len(message.text) <= MAX_INLINE:
             return message
-        stored = StoredText(workflow_id=f"{self.session}/text/{uuid.uuid4().hex}", digest=digest(message.text))
+        stored = StoredTextRef(workflow_id=f"{self.session}/text/{uuid.uuid4().hex}", digest=digest(message.text))
         await self.client.start_workflow(
             StoredData.run,
             message.text,
@@ -171,7 +176,7 @@ class Chat:
         )
         return message.model_copy(update={"text": "…", "stored": stored})
 
-    async def _send(self, message: Say, idempotency_key: str | None) -> TurnTicket:
+    async def _send(self, message: SendMessageRequest, idempotency_key: str | None) -> AcceptedTurn:
         """Send a message once, as an update that also starts the session if necessary."""
         start = WithStartWorkflowOperation(
             ChatSession.run,
@@ -192,7 +197,7 @@ class Chat:
         )
         try:
             return await self.client.execute_update_with_start_workflow(
-                "countermand.say", message, result_type=TurnTicket, start_workflow_operation=start
+                "countermand.say", message, result_type=AcceptedTurn, start_workflow_operation=start
             )
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
             # The start operation holds the error too; if that is never retrieved, Python prints a warning.
@@ -207,7 +212,7 @@ class Chat:
         """Translate the session's refusal of a message. None means that the session's workflow has ended."""
         if refused is not None:
             if refused.type == NOT_EDITABLE:
-                return NotEditable(refused.message)
+                return MessageNotEditable(refused.message)
             if refused.type == BUSY:
                 return SessionBusy(f"session {self.session!r}: {refused.message}")
             if refused.type == TOOL_MISSING:
@@ -221,7 +226,7 @@ class Chat:
             SessionClosed: The session began with another tenant, model, graph or policy.
         """
         began = await read_session(self.client, self.session)
-        if began is not None and _authority(began) != _authority(self):
+        if began is not None and _fixed_settings(began) != _fixed_settings(self):
             raise SessionClosed(f"conversation {name!r} began with another graph, policy or model: start a new one")
 
     async def first_unfinished_turn(self) -> int | None:
@@ -238,13 +243,13 @@ class Chat:
                 return turn
         return None
 
-    async def tickets_from(self, turn: int) -> list[TurnTicket]:
+    async def tickets_from(self, turn: int) -> list[AcceptedTurn]:
         """Return the tickets of a turn and of all later ones."""
         status = await self.client.get_workflow_handle(self.session).query(ChatSession.status)
         return [ticket for ticket in status.turns if ticket.turn >= turn]
 
-    async def attach(self, name: str, content: bytes) -> Attachment:
-        """Store an image or another file for ``Say(attachments=...)``; the extension of ``name`` gives its type.
+    async def attach(self, name: str, content: bytes) -> AttachmentRef:
+        """Store a file for ``SendMessageRequest(attachments=...)``; the extension of ``name`` gives its type.
 
         Raises:
             CountermandError: Its type is unknown, or it is empty or has over 20 MB.
@@ -291,15 +296,15 @@ class Chat:
             search_attributes=owned_by(self.options, turn.principal),
         )
 
-    async def watch(self, ticket: TurnTicket) -> AsyncGenerator[SagaReport | str]:
-        """Yield the saga's ledger whenever it changes, and the model's words as they arrive, until the turn ends.
+    async def watch(self, ticket: AcceptedTurn) -> AsyncGenerator[SagaReport | str]:
+        """Yield the saga's report whenever it changes, and the model's tokens as they arrive, until the turn ends.
 
-        While nothing happens, this only waits on open requests. Without a feed, there are no words.
+        While nothing happens, this only waits on open requests. Without a feed, no tokens are streamed.
         """
         # None follows the end of the turn, or an error of one of the tasks.
         updates: asyncio.Queue[SagaReport | str | None] = asyncio.Queue()
         answer = asyncio.create_task(self.result(ticket))
-        readers = [asyncio.create_task(read(ticket, updates)) for read in (self._read_words, self._read_reports)]
+        readers = [asyncio.create_task(read(ticket, updates)) for read in (self._read_tokens, self._read_reports)]
         for task in (answer, *readers):
             task.add_done_callback(lambda _: updates.put_nowait(None))
 
@@ -320,14 +325,14 @@ class Chat:
             for task in (answer, *readers):
                 task.cancel()
 
-    async def report(self, ticket: TurnTicket) -> SagaReport | None:
+    async def report(self, ticket: AcceptedTurn) -> SagaReport | None:
         """The report of a turn's saga; None if it has not started, or no worker responds."""
         try:
             return await read_report(self.client, await self._saga_of(ticket), within=_QUERY_TIMEOUT)
         except RPCError:
             return None
 
-    async def _saga_of(self, ticket: TurnTicket) -> str:
+    async def _saga_of(self, ticket: AcceptedTurn) -> str:
         """The id of a turn's saga. Raises ``RPCError`` if that is not known before the turn has started."""
         if not self.graph.keep_open:
             return ticket.saga_id
@@ -335,7 +340,7 @@ class Chat:
         turn = await read_start_input(self.client, ticket.saga_id, TurnInput)
         return turn.relay.saga if turn.relay else ticket.saga_id
 
-    async def _read_reports(self, ticket: TurnTicket, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+    async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
         for pause in _pauses():
             # The turn may be queued, or Temporal may be restarting.
@@ -348,19 +353,19 @@ class Chat:
                 return
             await asyncio.sleep(pause)
 
-    async def _read_words(self, ticket: TurnTicket, updates: asyncio.Queue[SagaReport | str | None]) -> None:
-        """Pass on the words of the model's answer as they arrive in the feed."""
+    async def _read_tokens(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
+        """Forward the model's tokens from the session's feed."""
         if self.feed is None:
             return
         async for event in self.feed.for_tenant(self.tenant).tail(self.session, BEGINNING):
             if isinstance(event, FeedEvent) and event.kind == TEXT and event.data.get("saga") == ticket.saga_id:
                 updates.put_nowait(str(event.data.get("text", "")))
 
-    async def result(self, ticket: TurnTicket) -> TurnResult:
+    async def result(self, ticket: AcceptedTurn) -> TurnResult:
         """Wait for the turn's result.
 
         Raises:
-            TurnLost: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
+            TurnTerminated: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
         """
         handle = self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id)
         pauses = _pauses()
@@ -371,23 +376,25 @@ class Chat:
                 if error.status is not RPCStatusCode.NOT_FOUND:
                     raise
                 if ticket.state is TurnState.ENDED:
-                    raise TurnLost(f"{ticket.saga_id} has ended, but its answer is no longer stored") from error
+                    raise TurnTerminated(f"{ticket.saga_id} has ended, but its answer is no longer stored") from error
                 # The turn's workflow does not exist yet. Usually it is just being started.
                 pause = next(pauses)
                 if pause > _STARTS_WITHIN and await self._is_closed():
-                    raise TurnLost(f"session {self.session!r} ended before turn {ticket.turn} was started") from error
+                    raise TurnTerminated(
+                        f"session {self.session!r} ended before turn {ticket.turn} was started"
+                    ) from error
                 await asyncio.sleep(pause)
             except WorkflowFailureError as error:
                 why = as_one_line(str(error.cause))
                 # ``STOPPED`` is the reason with which the restore of a backup terminates a saga.
                 outcome = "a person has to resolve it" if why == STOPPED else "recovery undoes it"
-                raise TurnLost(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
+                raise TurnTerminated(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
 
     async def _is_closed(self) -> bool:
         session = await self.client.get_workflow_handle(self.session).describe()
         return session.close_time is not None
 
-    async def cancel(self, ticket: TurnTicket, reason: str) -> None:
+    async def cancel(self, ticket: AcceptedTurn, reason: str) -> None:
         """Cancel the turn's saga as soon as it has started; does nothing if it has ended."""
         ended = asyncio.create_task(self._wait_until_ended(ticket))
         try:
@@ -400,7 +407,7 @@ class Chat:
         finally:
             ended.cancel()
 
-    async def _wait_until_ended(self, ticket: TurnTicket) -> None:
+    async def _wait_until_ended(self, ticket: AcceptedTurn) -> None:
         """Wait until the turn has ended in any way."""
         with suppress(CountermandError, RPCError):
             await self.result(ticket)
@@ -420,7 +427,7 @@ def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
             task.result()
 
 
-def _authority(session: SessionInput | Chat) -> object:
+def _fixed_settings(session: SessionInput | ChatClient) -> object:
     """The settings that can't change during a conversation."""
     return session.tenant, session.model, session.graph.authority
 
@@ -432,7 +439,7 @@ def _authority(session: SessionInput | Chat) -> object:
 
 
 @dataclass(frozen=True)
-class _Saga:
+class _WithdrawnSaga:
     """A saga that an edit withdraws, with its effects that may still be in place."""
 
     id: str
@@ -445,7 +452,7 @@ class _Saga:
 
 
 @dataclass(frozen=True)
-class Editing:
+class PendingMessageEdit:
     """An edit that is about to be made.
 
     Attributes:
@@ -453,15 +460,15 @@ class Editing:
         sagas: The sagas of the edited message and all later ones, newest first; empty if there is a problem.
     """
 
-    chat: Chat
-    edit: Edit
+    chat: ChatClient
+    edit: MessageEditRequest
     attachments: Attachments
     problem: str
-    sagas: tuple[_Saga, ...] = ()
+    sagas: tuple[_WithdrawnSaga, ...] = ()
 
     @classmethod
-    async def read(cls, chat: Chat, turn: int, newest: int | None = None) -> Self:
-        """Read what an edit would undo, up to the turn ``newest`` or the last one. Raises ``NotEditable``."""
+    async def read(cls, chat: ChatClient, turn: int, newest: int | None = None) -> Self:
+        """Read what an edit would undo, up to the turn ``newest`` or the last one. Raises ``MessageNotEditable``."""
         edited = await _input_of(chat, turn)
         session = chat.client.get_workflow_handle(chat.session)
         if not newest:
@@ -470,7 +477,9 @@ class Editing:
 
         # If this message has itself replaced another, the effects that the earlier edit has left are listed again.
         first = edited.withdrawn.first if edited.withdrawn else turn
-        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), context=edited.context)
+        edit = MessageEditRequest(
+            turn=turn, newest=newest, withdrawn=WithdrawnTurns(first=first), context=edited.context
+        )
         if problem := await session.query(ChatSession.why_not_editable, edit):
             return cls(chat, edit, edited.attachments, problem)
 
@@ -487,41 +496,45 @@ class Editing:
         """Whether the edit undoes a saga that has committed."""
         return any(saga.is_undoable and not saga.is_open for saga in self.sagas)
 
-    async def send(self, message: Say, *, actor: str, idempotency_key: str | None = None) -> TurnTicket:
-        """Undo the sagas, then send the new message with the old one's attachments. Raises like ``Chat.say``.
+    async def send(
+        self, message: SendMessageRequest, *, actor: str, idempotency_key: str | None = None
+    ) -> AcceptedTurn:
+        """Undo the sagas, then send the new message with the old one's attachments. Raises like ``ChatClient.say``.
 
         Args:
             message: The new message.
             actor: Who has confirmed the undos, as the audit log names people.
-            idempotency_key: As in ``Chat.say``.
+            idempotency_key: As in ``ChatClient.say``.
         """
         message = message.model_copy(update={"attachments": self.attachments})
         # The session has to see the key before anything is undone. So it first gets an edit with a wrong ``newest``,
         # which it can't accept. A repeat of an earlier edit gets that edit's ticket, and a reused key raises.
         try:
             return await self._say(message, self.edit.model_copy(update={"newest": 0}), idempotency_key)
-        except NotEditable as error:
+        except MessageNotEditable as error:
             if self.problem:
-                raise NotEditable(self.problem) from error
+                raise MessageNotEditable(self.problem) from error
 
-        remains: list[WithdrawnEffect] = []
+        residual_effects: list[WithdrawnEffect] = []
         for saga in self.sagas:
-            remains += await _undo(self.chat, saga, actor)
-        withdrawn = Withdrawn(first=self.edit.withdrawn.first, remains=tuple(remains))
+            residual_effects += await _undo(self.chat, saga, actor)
+        withdrawn = WithdrawnTurns(first=self.edit.withdrawn.first, remains=tuple(residual_effects))
         return await self._say(message, self.edit.model_copy(update={"withdrawn": withdrawn}), idempotency_key)
 
-    async def _say(self, message: Say, edit: Edit, idempotency_key: str | None) -> TurnTicket:
+    async def _say(
+        self, message: SendMessageRequest, edit: MessageEditRequest, idempotency_key: str | None
+    ) -> AcceptedTurn:
         return await self.chat.say(message.model_copy(update={"edit": edit}), idempotency_key)
 
 
-async def _input_of(chat: Chat, turn: int) -> TurnInput:
+async def _input_of(chat: ChatClient, turn: int) -> TurnInput:
     turn_input = await if_found(read_start_input(chat.client, turn_id_of(chat.session, turn), TurnInput))
     if turn_input is None:
-        raise NotEditable(f"message {turn} has not been answered, or is too old to be edited")
+        raise MessageNotEditable(f"message {turn} has not been answered, or is too old to be edited")
     return turn_input
 
 
-async def _read_sagas_of_turns(chat: Chat, first: int, last: int) -> list[_Saga]:
+async def _read_sagas_of_turns(chat: ChatClient, first: int, last: int) -> list[_WithdrawnSaga]:
     """Read the sagas of the turns from ``first`` to ``last``, newest first."""
     turns = await bounded_gather(lambda number: _input_of(chat, number), range(last, first - 1, -1))
     saga_ids = [turn.relay.saga if turn.relay else turn_id_of(chat.session, turn.turn) for turn in turns]
@@ -530,21 +543,20 @@ async def _read_sagas_of_turns(chat: Chat, first: int, last: int) -> list[_Saga]
     return await bounded_gather(lambda saga_id: _read_saga(chat.client, saga_id), distinct_ids)
 
 
-async def _read_saga(client: Client, saga_id: str) -> _Saga:
+async def _read_saga(client: Client, saga_id: str) -> _WithdrawnSaga:
     """Read which effects of a saga may be in place, and which of them an edit can undo."""
     saga = await read_saga(client, saga_id)
     tools = await tools_for(client, saga_id)
     is_open = saga.running and saga.state is SagaState.OPEN
     if saga.state is SagaState.COMPENSATED:
-        return _Saga(saga_id, is_open, effects=())
+        return _WithdrawnSaga(saga_id, is_open, effects=())
 
-    # A residual is an effect that a rollback has not removed, or of which that is not known.
     residual_steps = {residual.step_no for residual in saga.residuals}
-    writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not Effect.READ]
+    writes = [step for step in reversed(saga.steps) if tools.named(step.tool).effect is not EffectKind.READ]
     steps = [step for step in writes if step.no in residual_steps or step.in_effect]
 
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.
-    is_before_pivot = all(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps)
+    is_before_pivot = all(tools.named(step.tool).effect is EffectKind.COMPENSABLE for step in steps)
     can_be_undone = saga.state in LASTING or (is_open and is_before_pivot)
 
     effects: list[WithdrawnEffect] = []
@@ -552,14 +564,14 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
         tool = tools.named(step.tool)
         # An empty text means that the edit will leave this effect in place.
         undo = ""
-        if can_be_undone and tool.effect is Effect.COMPENSABLE:
+        if can_be_undone and tool.effect is EffectKind.COMPENSABLE:
             undo = describe_undo(tool) or "undo"
         args = cut_text(json.dumps(masked_json(step.args), ensure_ascii=False), _MAX_ARGS)
         effects.append(WithdrawnEffect(saga=saga_id, tool=step.tool, args=args, undo=undo))
-    return _Saga(saga_id, is_open, tuple(effects))
+    return _WithdrawnSaga(saga_id, is_open, tuple(effects))
 
 
-async def _undo(chat: Chat, saga: _Saga, actor: str) -> tuple[WithdrawnEffect, ...]:
+async def _undo(chat: ChatClient, saga: _WithdrawnSaga, actor: str) -> tuple[WithdrawnEffect, ...]:
     """Roll back an open saga or revoke a committed one, and return the effects that remain."""
     client = chat.client
     if saga.is_open:

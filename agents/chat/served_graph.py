@@ -8,10 +8,10 @@ from typing import Self, cast
 
 from pydantic import Field
 
-from countermand.saga.driven.messages import Rollback
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
+from countermand.saga.workflows.messages import RollbackMode
 
 RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|dry_run|idempotency_key|__.*")
 """The keys of ``config["configurable"]`` that an operator can't set."""
@@ -20,7 +20,7 @@ _USER = "{user}"
 _TENANT = "{tenant}"
 
 
-class ServedGraph(Frozen):
+class ServedGraph(FrozenModel):
     """A graph that workers run, with the rules that a saga needs before the graph starts; see ``Countermand.serve``.
 
     Attributes:
@@ -44,7 +44,7 @@ class ServedGraph(Frozen):
     run_queue: str | None = Field(default=None, exclude_if=not_)
     policy: Policy = Field(default_factory=Policy)
     replaces_policy: bool = Field(default=False, exclude_if=not_)
-    rollback: Rollback = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
+    rollback: RollbackMode = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
     keep_open: timedelta | None = Field(default=None, exclude_if=not_)
     tools: tuple[str, ...] = ()
     takes_model: bool = False

@@ -8,11 +8,11 @@ from pydantic import Field
 
 from countermand.agents.chat.attachments import Attachments
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.messages import Withdrawn
-from countermand.cache.values import ContextRef, Fact
+from countermand.agents.messages import WithdrawnTurns
+from countermand.cache.values import ContextRef, SessionFact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, SagaOptions, Sender
 
 MAX_TEXT = 16_000
 """The most characters that a user's message may have."""
@@ -32,7 +32,7 @@ class TurnState(StrEnum):
     ENDED = "ended"
 
 
-class Edit(Frozen):
+class MessageEditRequest(FrozenModel):
     """A request to cut a conversation back to before a message. The client first undoes the sagas from there on.
 
     Attributes:
@@ -44,18 +44,18 @@ class Edit(Frozen):
 
     turn: int
     newest: int
-    withdrawn: Withdrawn
+    withdrawn: WithdrawnTurns
     context: ContextRef | None = None
 
 
-class StoredText(Frozen):
+class StoredTextRef(FrozenModel):
     """Where the whole text of a long message is, and its digest."""
 
     workflow_id: str
     digest: str
 
 
-class Say(Frozen):
+class SendMessageRequest(FrozenModel):
     """One user message. Resending it with the same ``turn_id`` starts no new turn, unless the first was rolled back."""
 
     turn_id: str = Field(default_factory=lambda: uuid.uuid4().hex, pattern=ID_PATTERN)
@@ -64,8 +64,8 @@ class Say(Frozen):
     attachments: Attachments = ()
     confirmed: bool = False
     by: Sender = None
-    edit: Edit | None = Field(default=None, exclude_if=lambda edit: edit is None)
-    stored: StoredText | None = Field(default=None, exclude_if=lambda stored: stored is None)
+    edit: MessageEditRequest | None = Field(default=None, exclude_if=lambda edit: edit is None)
+    stored: StoredTextRef | None = Field(default=None, exclude_if=lambda stored: stored is None)
 
     @property
     def content(self) -> str:
@@ -76,7 +76,7 @@ class Say(Frozen):
         return digest([text, self.confirmed, edited_turn, *files])[-16:]
 
 
-class TurnTicket(Frozen):
+class AcceptedTurn(FrozenModel):
     """A turn that the session has accepted; its answer is the result of the workflow ``saga_id``."""
 
     turn: int
@@ -87,7 +87,7 @@ class TurnTicket(Frozen):
     is_repeat: bool = Field(default=False, exclude_if=lambda is_repeat: not is_repeat)
 
 
-class SessionInput(Frozen):
+class SessionInput(FrozenModel):
     """A session's settings, and the state that it carries over when it continues as new."""
 
     graph: ServedGraph
@@ -96,23 +96,23 @@ class SessionInput(Frozen):
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
     context: ContextRef | None = Field(default=None, description="The conversation so far; None before a turn.")
-    # The ``Say.turn_id`` of each turn, including the ``queued`` ones.
+    # The ``SendMessageRequest.turn_id`` of each turn, including the ``queued`` ones.
     turn_ids: tuple[str, ...] = ()
-    contents: tuple[str, ...] = Field(default=(), description="The ``Say.content`` of each turn.")
+    contents: tuple[str, ...] = Field(default=(), description="The ``SendMessageRequest.content`` of each turn.")
     rolled_back: tuple[int, ...] = Field(default=(), description="The turns whose ids may be tried again.")
     kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
     # The turns that have begun a saga which may have had effects. A summary of the conversation lists those sagas.
     turns_with_effects: tuple[int, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
-    queued: tuple[Say, ...] = ()
+    queued: tuple[SendMessageRequest, ...] = ()
     closed: bool = False
-    facts: tuple[Fact, ...] = ()
+    facts: tuple[SessionFact, ...] = ()
 
 
-class SessionStatus(Frozen):
+class SessionStatus(FrozenModel):
     """The status of a session, with its newest turns. ``context`` names the conversation that they have left."""
 
     session: str
     tenant: str
     context: ContextRef | None
-    turns: tuple[TurnTicket, ...]
+    turns: tuple[AcceptedTurn, ...]

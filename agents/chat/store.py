@@ -1,9 +1,9 @@
 """Where conversations are kept: in checkpoints, with the context cache in front of them.
 
 A conversation is a thread. Its graph writes the checkpoints of its own state there. After each turn, Countermand adds
-a checkpoint in a namespace of its own, the ``Context``. A context names the graph's checkpoint which the next turn
-continues from. It also has what the graph does not: the transcript with the turns that were rolled back, and what the
-policy remembers. The session's workflow holds only a reference to the newest context.
+a checkpoint in a namespace of its own, the ``SessionContext``. A context names the graph's checkpoint which the next
+turn continues from. It also has what the graph does not: the transcript with the turns that were rolled back, and what
+the policy remembers. The session's workflow holds only a reference to the newest context.
 """
 
 import asyncio
@@ -16,15 +16,15 @@ from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import activity
 
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
-from countermand.cache.values import Context, ContextRef
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.values import ContextRef, SessionContext
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.saga.pipeline.pipeline import Phase, ProgressListener
-from countermand.saga.storage.envelope import Undecodable
+from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
+from countermand.saga.storage.envelope import UndecodableValue
 
 STEP = "step"
 TEXT = "text"
-"""The kinds of events in a session's *feed*, the stream from which clients show the progress of a turn."""
+"""The kinds of events in a session's feed, the stream from which clients show the progress of a turn."""
 
 EXPIRED = "the conversation's state has expired, or was erased: start a new conversation"
 
@@ -44,7 +44,7 @@ class ConversationStore:
     checkpointer: BaseCheckpointSaver[Any] = field(default_factory=InMemorySaver)
     cache: ContextCache | None = None
 
-    async def read(self, ref: ContextRef, tenant: str) -> Context | None:
+    async def read(self, ref: ContextRef, tenant: str) -> SessionContext | None:
         """Return exactly the context that ``ref`` names; None if it has expired, or is another tenant's."""
         cached = await self.cache.for_tenant(tenant).get(ref) if self.cache else None
         if activity.in_activity():
@@ -60,7 +60,7 @@ class ConversationStore:
         await self._cache(stored)
         return stored
 
-    async def write(self, context: Context, *, replacing: Context | None = None) -> ContextRef:
+    async def write(self, context: SessionContext, *, replacing: SessionContext | None = None) -> ContextRef:
         """Store a context, and return its reference. Storing it again changes nothing.
 
         ``replacing`` is the conversation's newest context so far. It stays readable, but takes little space from now.
@@ -69,36 +69,36 @@ class ConversationStore:
         await self._cache(context)
         return context.ref
 
-    def _load(self, ref: ContextRef) -> Context | None:
+    def _load(self, ref: ContextRef) -> SessionContext | None:
         at: RunnableConfig = {"configurable": _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)}}
         try:
             saved = self.checkpointer.get_tuple(at)
-        except Undecodable:
+        except UndecodableValue:
             # The row was altered, or is encrypted with a key that this process lacks. It counts as missing.
             return None
         if saved is None:
             return None
-        return Context.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
+        return SessionContext.from_canonical(saved.checkpoint["channel_values"][_CHANNEL])
 
-    def _save(self, context: Context, replacing: Context | None) -> None:
-        from countermand.cache.checkpoints import SqlSaver  # noqa: PLC0415 - SQLAlchemy would slow every import
+    def _save(self, context: SessionContext, replacing: SessionContext | None) -> None:
+        from countermand.cache.sql_checkpointer import SqlCheckpointer  # noqa: PLC0415 - SQLAlchemy would slow every import
 
         store = self.checkpointer
         thread: RunnableConfig = {"configurable": _thread_of(context.ref)}
         checkpoint = _as_checkpoint(context)
-        if replacing is None or not isinstance(store, SqlSaver):
+        if replacing is None or not isinstance(store, SqlCheckpointer):
             store.put(thread, checkpoint, {}, checkpoint["channel_versions"])
             return
         newest = store.serialize_checkpoint(thread, checkpoint, {})
         previous = store.serialize_checkpoint(thread, _as_checkpoint(replacing), {})
         store.store([newest, previous.as_delta_of(newest)])
 
-    async def _cache(self, context: Context) -> None:
+    async def _cache(self, context: SessionContext) -> None:
         if self.cache is not None:
             await self.cache.for_tenant(context.tenant).put(context.ref, context)
 
 
-def _as_checkpoint(context: Context) -> Checkpoint:
+def _as_checkpoint(context: SessionContext) -> Checkpoint:
     checkpoint = empty_checkpoint()
     checkpoint["id"] = _checkpoint_id(context.ref)
     # A context that is stored again must have the same bytes, because it may be the base of a delta.
@@ -118,13 +118,13 @@ def _checkpoint_id(ref: ContextRef) -> str:
     return f"{ref.version:016}-{ref.digest}"
 
 
-# The events of a session's feed: steps as they run and are undone, and the model's words as they arrive.
+# The events of a session's feed: steps as they run and are undone, and the model's tokens as they arrive.
 
 
-def progress_listener(feed: Feed) -> ProgressListener:
+def progress_listener(feed: SessionFeed) -> ProgressListener:
     """Return a listener that appends each step's phases to its session's feed. It skips calls without a session."""
 
-    async def watch(call: StepContext, phase: Phase) -> None:
+    async def watch(call: StepContext, phase: AttemptPhase) -> None:
         if call.session is None:
             return
         # ``key`` is the idempotency key of this request. An undo has one of its own, which differs from its step's.

@@ -1,1 +1,4 @@
-"""Chat models: real, scripted and recorded ones, and the normalization of their answers."""
+"""Chat models: real, scripted and recorded ones, and the normalization of their responses.
+
+May import ``messages`` and the layers below it.
+"""

@@ -12,10 +12,10 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.scripted import ScriptedModel, load_script
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line
 
 TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
-"""The variable for the seconds that a model may be silent; an answer that keeps arriving may take longer."""
+"""The variable for the seconds that a model may be silent; a response that keeps arriving may take longer."""
 
 WINDOW = "COUNTERMAND_MODEL_WINDOW"
 """The variable for the tokens that a request may have; by default they are read from the model's profile."""

@@ -1,7 +1,7 @@
 """The names of chat models, and what a name requires: a file, a package, an API key.
 
-The part of a name before its colon is its *kind*: ``script``, a provider such as ``openai``, or a key of ``models``.
-Those are the application's own, from its toolset: each is a ready model, or a factory that takes the rest of the name.
+A name's prefix, before the colon, is ``script``, a provider such as ``openai``, or a key of ``models``. ``models``
+comes from the application's toolset: each value is a model, or a factory that takes the rest of the name.
 """
 
 import os
@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.saga.model.extensions import Models
+from countermand.saga.model.toolset_extensions import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
 
 
-class _Provider(NamedTuple):
+class _ModelProvider(NamedTuple):
     """A provider whose package is an extra of Countermand, and the variable with its API key."""
 
     package: str
@@ -26,9 +26,9 @@ class _Provider(NamedTuple):
 
 
 _PROVIDERS = {
-    "openai": _Provider("langchain_openai", "OPENAI_API_KEY"),
-    "anthropic": _Provider("langchain_anthropic", "ANTHROPIC_API_KEY"),
-    "ollama": _Provider("langchain_ollama", None),
+    "openai": _ModelProvider("langchain_openai", "OPENAI_API_KEY"),
+    "anthropic": _ModelProvider("langchain_anthropic", "ANTHROPIC_API_KEY"),
+    "ollama": _ModelProvider("langchain_ollama", None),
 }
 
 
@@ -89,7 +89,7 @@ def check_provider(name: str, models: Models) -> None:
 
 
 def reports_finish_reason(name: str, *, streamed: bool) -> bool:
-    """Whether the provider gives every complete answer a finish reason, so that one without it broke off."""
+    """Whether the provider gives every complete response a finish reason, so that one without it broke off."""
     kind = name.partition(":")[0]
     # Only a stream can end early without an error. Ollama's client streams even if its caller does not.
     return kind == "ollama" or (streamed and kind in _PROVIDERS)

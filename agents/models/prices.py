@@ -14,11 +14,11 @@ from pydantic import Field, TypeAdapter
 from countermand._files import reading_file
 from countermand._imports import ExtraMissing
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.usage import MILLION, Currency, ModelCost, Usage
+from countermand.saga.model.model_budgets import MILLION, Currency, ModelCost, ModelUsage
+from countermand.saga.model.types import FrozenModel
 
 
-class ModelPrice(Frozen):
+class ModelPrice(FrozenModel):
     """A model's prices per million tokens, in major units such as dollars.
 
     Attributes:
@@ -61,15 +61,15 @@ def load_prices(path: Path | None) -> Prices:
         return _PRICE_LIST.validate_python(yaml.safe_load(path.read_text("utf-8")))
 
 
-def usage_of(answer: AIMessage, model: str, price: ModelPrice | None) -> Usage:
-    """The usage of an answer by ``provider:model``, with its cost at ``price``, or else at the list price."""
-    metadata = answer.usage_metadata
+def usage_of(response: AIMessage, model: str, price: ModelPrice | None) -> ModelUsage:
+    """The usage of a response by ``provider:model``, with its cost at ``price``, or else at the list price."""
+    metadata = response.usage_metadata
     if metadata is None:
-        return Usage(requests=1)
+        return ModelUsage(requests=1)
     details = {
         kind: tokens for kind, tokens in metadata.get("input_token_details", {}).items() if isinstance(tokens, int)
     }
-    usage = Usage(
+    usage = ModelUsage(
         requests=1,
         input_tokens=metadata["input_tokens"],
         output_tokens=metadata["output_tokens"],
@@ -81,7 +81,7 @@ def usage_of(answer: AIMessage, model: str, price: ModelPrice | None) -> Usage:
     return usage.model_copy(update={"cost": cost})
 
 
-def _cost_at(price: ModelPrice, usage: Usage, cache_writes: int) -> ModelCost:
+def _cost_at(price: ModelPrice, usage: ModelUsage, cache_writes: int) -> ModelCost:
     amount = usage.input_tokens * price.input + usage.output_tokens * price.output
     # The input tokens include those of the cache, so only the difference in their price is added.
     if price.cache_read is not None:
@@ -100,7 +100,7 @@ def _has_list_prices() -> bool:
     return found
 
 
-def _list_cost(model: str, usage: Usage, cache_writes: int) -> ModelCost | None:
+def _list_cost(model: str, usage: ModelUsage, cache_writes: int) -> ModelCost | None:
     """The cost at the provider's list price; None if that price is unknown."""
     if not _has_list_prices():
         return None

@@ -39,7 +39,7 @@ def script_of(messages: Iterable[BaseMessage | dict[str, Any]]) -> RecordedScrip
     """Convert the messages that ``ScriptedModel.from_messages`` takes. Raises ``ValueError``."""
     parsed = [_parse(number, message) for number, message in enumerate(messages, start=1)]
     script = RecordedScript(said=[], steps=[])
-    references = _References()
+    references = _ResultIdReferences()
     for turn in _turns(parsed):
         script.said.append(turn.text)
         script.steps.extend(_steps(turn.replies, references))
@@ -73,29 +73,29 @@ def _from_json(message: dict[str, Any]) -> BaseMessage:
 
 
 @dataclass
-class _Turn:
+class _RecordedTurn:
     """What the user has said, and the messages of the model and its tools that followed."""
 
     text: str
     replies: list[BaseMessage]
 
 
-def _turns(messages: Iterable[BaseMessage]) -> list[_Turn]:
+def _turns(messages: Iterable[BaseMessage]) -> list[_RecordedTurn]:
     """Group messages into turns, dropping an opening greeting and an unanswered last message."""
-    turns: list[_Turn] = []
+    turns: list[_RecordedTurn] = []
     for message in messages:
         if isinstance(message, HumanMessage):
             if turns and not turns[-1].replies:
                 # The user has sent several messages in a row, which got one answer.
                 turns[-1].text += f"\n{message.text}"
             else:
-                turns.append(_Turn(str(message.text), replies=[]))
+                turns.append(_RecordedTurn(str(message.text), replies=[]))
         elif turns and isinstance(message, AIMessage | ToolMessage):
             turns[-1].replies.append(message)
     return [turn for turn in turns if turn.replies]
 
 
-class _References:
+class _ResultIdReferences:
     """Maps each id in the recorded results to a script reference (``{{tool[0].field}}``) to its first occurrence."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class _References:
         self._results = Counter[str]()
 
     def add(self, tool: str, result: ToolMessage) -> None:
-        """Note the ids in a tool's next result. Errors are skipped, as a script's references don't count them."""
+        """Record the ids in a tool's next result. Errors are skipped, as a script's references don't count them."""
         if result.status == "error":
             return
         index = self._results[tool]
@@ -141,7 +141,7 @@ def _key(field: str, value: str | int) -> tuple[str, str | int]:
     return kind_of(field) or field, value
 
 
-class _FoundId(NamedTuple):
+class _ResultId(NamedTuple):
     """An id in a result: its path, such as ``.orders.0.order_id``, the name of its field, and its value."""
 
     path: str
@@ -149,7 +149,7 @@ class _FoundId(NamedTuple):
     value: str | int
 
 
-def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[_FoundId]:
+def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[_ResultId]:
     """Yield the values in a result whose fields are named like ids."""
     if isinstance(value, dict):
         for name, inner in value.items():
@@ -157,13 +157,13 @@ def _ids_in(value: JsonValue, path: str = "", field: str = "") -> Iterator[_Foun
             if name.isidentifier():
                 yield from _ids_in(inner, f"{path}.{name}", name)
     elif isinstance(value, list):
-        for place, item in enumerate(value):
-            yield from _ids_in(item, f"{path}.{place}", field)
+        for index, item in enumerate(value):
+            yield from _ids_in(item, f"{path}.{index}", field)
     elif isinstance(value, str | int) and (field == "id" or kind_of(field)):
-        yield _FoundId(path, field, value)
+        yield _ResultId(path, field, value)
 
 
-def _steps(replies: list[BaseMessage], references: _References) -> list[JsonObject]:
+def _steps(replies: list[BaseMessage], references: _ResultIdReferences) -> list[JsonObject]:
     """Convert a turn's replies to script steps, which end with exactly one answer without calls."""
     steps: list[JsonObject] = []
     tool_by_call_id: dict[str | None, str] = {}
@@ -180,7 +180,7 @@ def _steps(replies: list[BaseMessage], references: _References) -> list[JsonObje
     return [*steps, {"say": answer.strip() or "(The recording has no answer.)"}]
 
 
-def _step_with_calls(answer: AIMessage, references: _References) -> JsonObject:
+def _step_with_calls(answer: AIMessage, references: _ResultIdReferences) -> JsonObject:
     return {
         "say": str(answer.text),
         "calls": [{"tool": call["name"], "args": references.in_arguments(call["args"])} for call in answer.tool_calls],

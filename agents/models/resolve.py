@@ -7,7 +7,7 @@ from langchain_core.language_models import BaseChatModel
 
 from countermand.agents.models.clients import create_client, scripted_model
 from countermand.agents.models.names import check_model_name, check_provider
-from countermand.saga.model.extensions import Models
+from countermand.saga.model.toolset_extensions import Models
 
 
 def resolve_model(name: str, models: Models) -> BaseChatModel:

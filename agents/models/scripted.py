@@ -42,9 +42,9 @@ from countermand._files import dotted, reading_file
 from countermand.agents.messages import is_any_notice, reminders_before, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.recording import script_of
-from countermand.saga.model.locks import ALREADY_DONE
-from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.values import map_texts
+from countermand.saga.model.lock_names import ALREADY_DONE
+from countermand.saga.model.serialization import map_texts
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 _REFERENCE = re.compile(
     r"\{\{\s*(?P<tool>[\w-]+)(?:\[(?P<index>\d+)\])?(?P<path>(?:\.\w+)+)(?: or (?P<default>.+?))?\s*\}\}"
@@ -59,7 +59,8 @@ class OfflineModel(BaseChatModel):
     """The base class of a chat model without a provider, such as a stub that follows rules.
 
     Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: the
-    report of a ``rollback``, its later ``settlement``, and a ``summary`` of old messages.
+    report of a ``rollback``, its later ``settlement``, a ``summary`` of old messages, what remains after an ``edit``,
+    and a ``reminder``.
 
     Attributes:
         offered: The tools that it may call, in OpenAI's form.
@@ -162,7 +163,7 @@ class ScriptedModelError(Exception):
         self.status_code = status_code
 
 
-class Expect(Frozen):
+class ScriptExpectation(FrozenModel):
     """What must be true when a scripted model is called for a step.
 
     Attributes:
@@ -178,7 +179,7 @@ class Expect(Frozen):
     agent: str | None = None
 
 
-class ScriptCall(Frozen):
+class ScriptCall(FrozenModel):
     """A call whose arguments can refer to earlier results, as ``{{tool.field}}``.
 
     Attributes:
@@ -192,7 +193,7 @@ class ScriptCall(Frozen):
     id: str | None = None
 
 
-class RawCall(Frozen):
+class RawCall(FrozenModel):
     """A call whose arguments are sent as written, even if they are not valid JSON.
 
     Attributes:
@@ -206,7 +207,7 @@ class RawCall(Frozen):
     id: str | None = None
 
 
-class ScriptStep(Frozen):
+class ScriptStep(FrozenModel):
     """One answer of a scripted model.
 
     Attributes:
@@ -221,10 +222,10 @@ class ScriptStep(Frozen):
 
     Example::
 
-        ScriptStep(expect=Expect(said="Dune"), calls=(ScriptCall(tool="find_book", args={"title": "Dune"}),))
+        ScriptStep(expect=ScriptExpectation(said="Dune"), calls=(ScriptCall(tool="find_book", args={"title": "Dune"}),))
     """
 
-    expect: Expect = Expect()
+    expect: ScriptExpectation = ScriptExpectation()
     say: str = ""
     calls: tuple[ScriptCall, ...] = ()
     raw_calls: tuple[RawCall, ...] = ()
@@ -355,7 +356,7 @@ class ScriptedModel(OfflineModel):
             response_metadata={"finish_reason": step.finish} if step.finish else {},
         )
 
-    def _check(self, where: str, expect: Expect, messages: list[BaseMessage]) -> None:
+    def _check(self, where: str, expect: ScriptExpectation, messages: list[BaseMessage]) -> None:
         """Raise ``ScriptMismatch`` unless the conversation is as a step expects. ``where`` names the step."""
         if expect.agent is not None and expect.agent != self.agent:
             raise ScriptMismatch(f"{where}: expected the agent {expect.agent}, got {self.agent or 'none'}")

@@ -1,1 +1,4 @@
-"""Teams: agents and their handoffs as data, from which an ordinary LangGraph graph is built."""
+"""Teams: agents and their handoffs as data, from which an ordinary LangGraph graph is built.
+
+May import ``chat`` and the layers below it.
+"""

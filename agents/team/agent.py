@@ -12,18 +12,18 @@ from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema, StringConstraints, ValidatorFunctionWrapHandler, WrapValidator
 from typing_extensions import override
 
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.graphs.builtin_tools import KeepOpenMiddleware, abort_transaction
-from countermand.agents.graphs.turn_middleware import TurnMiddleware
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware, abort_transaction
+from countermand.agents.middleware.turn_middleware import TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.scripted import OfflineModel
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.extensions import ChatModel
 from countermand.saga.model.policy import Limit
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
-from countermand.tools.adapters.declaring import declare_typed
+from countermand.saga.model.toolset_extensions import ChatModel
+from countermand.saga.model.types import FrozenModel
 from countermand.tools.adapters.saga_tool import SagaTool
+from countermand.tools.adapters.saga_tool_factory import declare_typed
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 from countermand.tools.scripts.tool import plan_script_tool
 
@@ -41,7 +41,7 @@ class TeamInvalid(CountermandError):
     """A team's file is invalid, or it has a tool that is not loaded; the message names the field and the reason."""
 
 
-class _NoModel(OfflineModel):
+class _PlaceholderModel(OfflineModel):
     """The placeholder in a team that was built without a model. Each turn then has to name a model."""
 
     @override
@@ -61,7 +61,7 @@ _ModelChoice = Annotated[
 """A model or its name. pydantic can't validate the protocol ``ChatModel``, so its schema has only the name."""
 
 
-class Agent(Frozen):
+class Agent(FrozenModel):
     """One agent of a team.
 
     Attributes:
@@ -107,7 +107,7 @@ def create_member(
 
     if agent.model is None or isinstance(agent.model, str):
         # The middleware replaces this model if the agent or the turn names another.
-        model = shared_model or _NoModel()
+        model = shared_model or _PlaceholderModel()
         middleware: list[Any] = [TurnMiddleware(model=agent.model or "", max_model_calls=max_model_calls)]
     else:
         # The agent has a configured model of its own, which a turn's model must not replace.

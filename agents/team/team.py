@@ -14,20 +14,20 @@ from pydantic import Field, JsonValue, model_validator
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.graphs.handoffs import SharedState, handoff, next_agent
-from countermand.agents.graphs.turn_context import TurnContext
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.middleware.handoffs import SharedState, handoff, next_agent
+from countermand.agents.middleware.turn_context import TurnContext
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.team.agent import Agent, TeamInvalid, create_member
-from countermand.saga.model.extensions import ChatModel
+from countermand.saga.model.model_budgets import ModelBudgets
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.usage import ModelBudgets
+from countermand.saga.model.toolset_extensions import ChatModel
+from countermand.saga.model.types import FrozenModel
 from countermand.tools.builtin.toolset import BUILTIN
 
 
-class Application(Protocol):
+class GraphWrapper(Protocol):
     """What a team needs of a ``Countermand``."""
 
     @property
@@ -41,7 +41,7 @@ class Application(Protocol):
         ...
 
 
-class _UniqueKeys(yaml.SafeLoader):
+class _UniqueKeyYamlLoader(yaml.SafeLoader):
     """Rejects a repeated key, as the YAML standard does. PyYAML would drop its first value, which may be a rule."""
 
     @override
@@ -54,7 +54,7 @@ class _UniqueKeys(yaml.SafeLoader):
         return super().construct_mapping(node, deep)
 
 
-class Team(Frozen):
+class Team(FrozenModel):
     """Agents that share one conversation and one saga. The first agent receives each message of the user.
 
     Attributes:
@@ -92,12 +92,12 @@ class Team(Frozen):
             raise TeamInvalid(f"team {path}: there is no such file")
         # Errors name a field as the file does, where the policy's fields are at the top.
         with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
-            content = _UniqueKeys(Path(path).read_text("utf-8")).get_single_data()
+            content = _UniqueKeyYamlLoader(Path(path).read_text("utf-8")).get_single_data()
             return cls.model_validate(_with_policy(content))
 
     def build(
         self,
-        sagas: Application,
+        sagas: GraphWrapper,
         model: str | ChatModel | None = None,
         *,
         checkpointer: BaseCheckpointSaver[Any] | None = None,

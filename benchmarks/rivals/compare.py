@@ -21,7 +21,7 @@ from speed import Speed, measure_speed
 from verdict import Verdict, judge
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.servers import Ports, run_servers
+from countermand.runtime.embedded.servers import ServerPorts, run_servers
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest
 
@@ -100,7 +100,7 @@ async def new_bench() -> AsyncGenerator[Bench]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
-        settings, ports = Settings(), Ports().with_free_ports()
+        settings, ports = Settings(), ServerPorts().with_free_ports()
         started = (servers.temporal(settings, ports, folder), servers.world(ports, folder))
         await stack.enter_async_context(run_servers(*started))
         endpoints = servers.endpoints_of(settings, ports)

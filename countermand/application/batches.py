@@ -1,7 +1,4 @@
-"""Validates and runs the batches of ``Countermand.run_batch``.
-
-A batch is a list of requests, its *lines*. A *swarm* is the workflow that runs one saga for each line.
-"""
+"""Validates and runs the batches of ``Countermand.run_batch``."""
 
 import io
 import json
@@ -10,18 +7,20 @@ from pathlib import Path
 
 from temporalio.client import Client
 
-from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_file import BatchInvalid, LineTemplates, read_batch
-from countermand.agents.swarm.lines import Line
-from countermand.agents.swarm.report import LineReport, read_failures, read_line
-from countermand.agents.swarm.snapshot import BatchSnapshot, read_snapshot
-from countermand.agents.swarm.state import status_of
-from countermand.saga.history.requests import bounded_gather
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.batch_file import BatchInvalid, LineTemplates, read_batch
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.report import BatchLineResult, read_failures, read_line
+from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
+from countermand.agents.batch.state import status_of
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 
-def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset, templates: LineTemplates) -> Sequence[Line]:
+def read_lines(
+    given: Iterable[str | JsonObject] | Path, toolset: Toolset, templates: LineTemplates
+) -> Sequence[BatchLine]:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
 
     The application's ``toolset`` may define the fields that a line has.
@@ -44,17 +43,17 @@ def read_lines(given: Iterable[str | JsonObject] | Path, toolset: Toolset, templ
     return batch.lines
 
 
-async def wait_for_results(client: Client, batch_id: str, lines: Sequence[Line]) -> list[LineReport]:
-    """Wait for a batch, and return the last attempt at each of these lines. Raises ``SwarmConflict`` if it pauses."""
-    async for _ in swarms.watch(client, batch_id):
+async def wait_for_results(client: Client, batch_id: str, lines: Sequence[BatchLine]) -> list[BatchLineResult]:
+    """Wait for a batch, and return the last attempt at each of these lines. Raises ``BatchConflict`` if it pauses."""
+    async for _ in batches.watch(client, batch_id):
         continue
     batch = await read_snapshot(client, batch_id)
     if batch.state.queue or batch.state.running:
-        raise swarms.SwarmConflict(await _why_paused(client, batch))
+        raise batches.BatchConflict(await _why_paused(client, batch))
 
     last_attempts = {batch.lines[attempt.place].id: attempt for attempt in batch.state.ended}
 
-    async def read(line: Line) -> LineReport:
+    async def read(line: BatchLine) -> BatchLineResult:
         attempt = last_attempts[line.id]
         return await read_line(client, batch.saga_of(attempt), line, attempt.state)
 
@@ -66,6 +65,6 @@ async def _why_paused(client: Client, batch: BatchSnapshot) -> str:
     paused = f"the batch has paused after {status.ended} of {status.lines} lines: {status.paused}"
     rest = "To run the remaining lines, repeat this call with its idempotency_key"
     if failures := await read_failures(client, batch):
-        retry = f"Repair the cause, and run 'countermand swarm resume {status.id} --retry-failed'"
+        retry = f"Repair the cause, and run 'countermand batch resume {status.id} --retry-failed'"
         return f"{paused} ({failures[0].message}). {retry}. {rest}"
     return f"{paused}. {rest}"

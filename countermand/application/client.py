@@ -19,51 +19,51 @@ from temporalio.client import Client
 from temporalio.worker import Interceptor
 
 from countermand._env_file import load_env_file
-from countermand.agents.calls.approvals import ApprovalForm
-from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
-from countermand.agents.calls.engine import ToolActivities
-from countermand.agents.calls.graph_tools import tools_in
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.options import (
-    Check,
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.serving.event_loop import GraphEventLoop
+from countermand.agents.langgraph.approvals import ApprovalForm
+from countermand.agents.langgraph.deduplication.across_sagas import latest_report, report_of_run
+from countermand.agents.langgraph.graph_tools import tools_in
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.options import (
+    CommitCheck,
     OnFork,
     OnRollback,
     OnUndeclared,
     PrincipalSource,
     TransactionOptions,
 )
-from countermand.agents.calls.recorder import Recorder
-from countermand.agents.calls.repeats import latest_report, report_of_run
-from countermand.agents.calls.transaction import Transaction
-from countermand.agents.chat.graph_loop import GraphLoop
-from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.graphs.threads import Thread
-from countermand.agents.graphs.wrap import GraphT, RunResult, Wrapping, wrap, wrapping_of
-from countermand.application.block import TransactionBlock
-from countermand.application.engine import ApplicationEngine, Engines, Role
+from countermand.agents.langgraph.threads.thread import GraphThread
+from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
+from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.agents.langgraph.wrap import GraphT, RunResult, WrapArguments, wrap, wrapping_of
+from countermand.application.engine import ApplicationEngine, EngineRegistry, WorkerOptions
 from countermand.application.names import checked_id, default_name, task_queue_of
-from countermand.saga.driven.messages import Rollback
+from countermand.application.transaction_block import TransactionBlock
+from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, blocking
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError, ToolRefused
+from countermand.saga.model.model_budgets import ModelBudgets
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.tool import Declared
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
-from countermand.saga.model.usage import ModelBudgets
-from countermand.saga.recovery.sagas import SagaNotFound
+from countermand.saga.recovery.saga_reader import SagaNotFound
+from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
 from countermand.tools.adapters.saga_tool import running_undo
 from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
-    from countermand.agents.swarm.report import LineReport
+    from countermand.agents.batch.report import BatchLineResult
     from countermand.application.conversation import Conversation
-    from countermand.saga.revocation.client import Revocation
+    from countermand.saga.revocation.client import RevocationReport
     from countermand.saga.revocation.selection import Selection
 
-_engines = Engines()
+_engines = EngineRegistry()
 
 
 class Countermand:
@@ -72,7 +72,7 @@ class Countermand:
     It connects, and starts a worker in a background thread, when a run first needs a saga. The worker stops when the
     process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
     Objects with the same name, settings and tools share that worker.
-    Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
+    Reports, plans, batches and revocations have async variants, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
         tools: The tools and toolsets to register, so that any process can undo their calls, and plans can call them.
@@ -98,7 +98,7 @@ class Countermand:
 
     def __init__(
         self,
-        *tools: Declared | Toolset,
+        *tools: DeclaredTool | Toolset,
         name: str | None = None,
         lease: timedelta = timedelta(seconds=30),
         resume_within: timedelta = timedelta(days=1),
@@ -123,8 +123,8 @@ class Countermand:
         self._resume_within = resume_within
         # Fault injection, commands such as ``countermand worker``, and ``loading.py`` set these three before the start.
         self.interceptors: list[Interceptor] = []
-        self.role = Role(metrics=metrics)
-        self.graph_loop: GraphLoop | None = None
+        self.worker_options = WorkerOptions(metrics=metrics)
+        self.graph_loop: GraphEventLoop | None = None
         self._engine: ApplicationEngine | None = None
 
     @cached_property
@@ -133,7 +133,7 @@ class Countermand:
         # Not in the constructor: no module holds this object until that has returned.
         return task_queue_of(self._name or default_name(self, self.settings), self.settings)
 
-    def add(self, *tools: Declared | Toolset | Graph) -> None:
+    def add(self, *tools: DeclaredTool | Toolset | AnyGraph) -> None:
         """Register tools, as the constructor does: any process can then undo their calls, and plans can call them.
 
         Call it when each process starts, as in the lifespan that loads the tools of an MCP server. Never add a tool
@@ -159,7 +159,7 @@ class Countermand:
         *,
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
-        rollback: Rollback = "on_refusal",
+        rollback: RollbackMode = "on_refusal",
         on_rollback: OnRollback = "raise",
         approvals: ApprovalForm = "structured",
         progress: bool = False,
@@ -167,7 +167,7 @@ class Countermand:
         reads: Collection[str] = (),
         undeclared: OnUndeclared = "report",
         on_fork: OnFork = "tell",
-        check: Check | None = None,
+        check: CommitCheck | None = None,
         budgets: ModelBudgets | None = None,
         may_end_early: Collection[str] = (),
     ) -> GraphT:
@@ -240,7 +240,7 @@ class Countermand:
             budgets=None if budgets == ModelBudgets() else budgets,
             may_end_early=may_end_early,
         )
-        wrapped = wrap(graph, Wrapping(self, self._begin, options, lambda: self._running_engine().entrance))
+        wrapped = wrap(graph, WrapArguments(self, self._begin, options, lambda: self._running_engine().run_throttle))
         if wrapping_of(wrapped):  # A test's mock has no tools.
             self.activities.registry.discover(tools_in(wrapped).values())
         return wrapped
@@ -250,7 +250,7 @@ class Countermand:
     @overload
     def report(self, result: object, /) -> SagaReport | None: ...
     @overload
-    def report(self, graph: Graph, /, config: RunnableConfig) -> SagaReport | None: ...
+    def report(self, graph: AnyGraph, /, config: RunnableConfig) -> SagaReport | None: ...
     def report(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
         """Return the report of a run, of a saga, or of a thread's last run; None if that run had no step.
 
@@ -273,7 +273,7 @@ class Countermand:
             assert sagas.report(report.id).state == "committed"
         """
         if config is not None:
-            thread = Thread.of(cast("Graph", source), config)
+            thread = GraphThread.of(cast("AnyGraph", source), config)
             return SyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
         if isinstance(source, str):
             return blocking(self._report_of_saga)(source)
@@ -284,7 +284,7 @@ class Countermand:
     @overload
     async def areport(self, result: object, /) -> SagaReport | None: ...
     @overload
-    async def areport(self, graph: Graph, /, config: RunnableConfig) -> SagaReport | None: ...
+    async def areport(self, graph: AnyGraph, /, config: RunnableConfig) -> SagaReport | None: ...
     async def areport(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
         """Like ``report``. It reads a thread with the checkpointer's async methods.
 
@@ -293,7 +293,7 @@ class Countermand:
             config: The graph's thread.
         """
         if config is not None:
-            thread = Thread.of(cast("Graph", source), config)
+            thread = GraphThread.of(cast("AnyGraph", source), config)
             return await AsyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
         if isinstance(source, str):
             return await self._report_of_saga(source)
@@ -304,7 +304,7 @@ class Countermand:
         *,
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
-        rollback: Rollback = "on_refusal",
+        rollback: RollbackMode = "on_refusal",
         keep_open: timedelta | None = None,
         idempotency_key: str | None = None,
         dry_run: bool = False,
@@ -348,7 +348,7 @@ class Countermand:
         return TransactionBlock(self._begin, options)
 
     def serve(
-        self, graph: Graph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
+        self, graph: AnyGraph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
     ) -> ServedGraph:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
 
@@ -372,8 +372,8 @@ class Countermand:
             turn = sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
             assert turn.ending == "committed"
         """
-        from countermand.agents.chat.graph_host import HostedGraph
-        from countermand.agents.chat.graph_state import servable
+        from countermand.agents.chat.serving.graph_host import HostedGraph
+        from countermand.agents.chat.serving.graph_state import servable
 
         chat_graph = servable(graph, self._begin)
         self.activities.registry.discover(tools_in(graph).values())
@@ -384,7 +384,7 @@ class Countermand:
         return served
 
     def describe(
-        self, graph: Graph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
+        self, graph: AnyGraph, *, name: str, policy: Policy | None = None, configurable: Mapping[str, str] | None = None
     ) -> ServedGraph:
         """Return what ``serve`` would return, without serving the graph in this process.
 
@@ -394,7 +394,7 @@ class Countermand:
             policy: As in ``serve``.
             configurable: As in ``serve``.
         """
-        from countermand.agents.chat.graph_state import describe_graph
+        from countermand.agents.chat.serving.graph_state import describe_graph
         from countermand.tools.builtin.toolset import BUILTIN
 
         served = describe_graph(
@@ -428,15 +428,15 @@ class Countermand:
             turn = await sagas.chat(sagas.serve(agent, name="travel")).asay("A flight to Oslo")
             print(turn.ending, turn.text)
         """
-        from countermand.agents.chat.client import Chat
+        from countermand.agents.chat.client import ChatClient
         from countermand.application.conversation import Conversation
         from countermand.runtime.client import options_of
 
         served, chosen_model = self._graph_and_model(graph, model)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
-        async def connect() -> Chat:
-            return Chat(
+        async def connect() -> ChatClient:
+            return ChatClient(
                 client=await self.client(),
                 task_queue=self.task_queue,
                 session=name,
@@ -470,7 +470,7 @@ class Countermand:
             assert report.state == "committed"
         """
         from countermand.runtime.client import options_of
-        from countermand.saga.planned import execute_plan
+        from countermand.saga.workflows.planned_saga import execute_plan
 
         client = await self.client()
         options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
@@ -494,8 +494,8 @@ class Countermand:
         user: str | None = None,
         configurable: Mapping[str, str] | None = None,
         context: Mapping[str, str] | None = None,
-    ) -> "list[LineReport]":
-        """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
+    ) -> "list[BatchLineResult]":
+        """Run one saga for each line, as ``batch run`` does, and return the batch's results in the order of its lines.
 
         Args:
             lines: Requests in plain words, the objects of a JSONL file, or a file.
@@ -522,9 +522,9 @@ class Countermand:
             for line in sagas.run_batch(["A flight to Oslo"], graph=served, idempotency_key="monday"):
                 print(line.number, line.ending, line.text)
         """
-        from countermand.agents.swarm import client as swarms
-        from countermand.agents.swarm.batch_file import LineTemplates
-        from countermand.agents.swarm.state import StopAfter, SwarmSettings, endings_to_retry
+        from countermand.agents.batch import client as batches
+        from countermand.agents.batch.batch_file import LineTemplates
+        from countermand.agents.batch.state import BatchSettings, FailureThreshold, outcomes_to_retry
         from countermand.application.batches import read_lines, wait_for_results
         from countermand.runtime.client import options_of
 
@@ -536,18 +536,20 @@ class Countermand:
             raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
-        batch_id = await swarms.batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
-        settings = SwarmSettings(
+        batch_id = await batches.batch_of_request(
+            client, key, checked, application=self.task_queue, principal=principal
+        )
+        settings = BatchSettings(
             graph=served,
             model=chosen_model,
             principal=principal,
             options=options_of(self.settings),
             concurrency=concurrency,
-            stop_after=None if stop_after_failures is None else StopAfter(lines=stop_after_failures),
+            stop_after=None if stop_after_failures is None else FailureThreshold(lines=stop_after_failures),
         )
-        retry = endings_to_retry(failed=retry_failed, revoked=retry_revoked)
-        queue = swarms.queue_of_swarms(self.task_queue)
-        await swarms.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
+        retry = outcomes_to_retry(failed=retry_failed, revoked=retry_revoked)
+        queue = batches.queue_of_batches(self.task_queue)
+        await batches.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
         return await wait_for_results(client, batch_id, checked)
 
     async def arevoke(
@@ -585,7 +587,7 @@ class Countermand:
             client, saga_id, by=by, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
         )
 
-    async def apreview_revoke(self, selection: "Selection", *, by: str) -> "Revocation":
+    async def apreview_revoke(self, selection: "Selection", *, by: str) -> "RevocationReport":
         """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.
 
         Args:
@@ -608,7 +610,7 @@ class Countermand:
         own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
         return await preview_revoke(await self.client(), own, actor=_actor(by, selection))
 
-    async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "Revocation":
+    async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "RevocationReport":
         """Revoke those sagas of a preview that can be undone, and wait for the report. A repeat undoes nothing more.
 
         Args:
@@ -669,7 +671,7 @@ class Countermand:
 
     def _graph_and_model(self, graph: ServedGraph | None, model: str | None) -> tuple[ServedGraph, str]:
         """Fill in the defaults of a chat or a batch, and check its model. No model means the graph's own models."""
-        from countermand.agents.models.files import grant_model
+        from countermand.agents.models.allowed_files import grant_model
         from countermand.agents.models.names import check_model_name, with_absolute_paths
 
         if graph is None:
@@ -694,18 +696,18 @@ class Countermand:
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
         transaction = Transaction(engine, options, lease=self._lease, resume_within=self._resume_within)
-        transaction.recorder = Recorder() if self.settings.record_runs and not options.dry_run else None
+        transaction.recorder = RunRecorder() if self.settings.record_runs and not options.dry_run else None
         return transaction
 
     async def _report_of_saga(self, saga_id: str) -> SagaReport:
         return await report_of_run(await self.client(), saga_id)
 
-    async def _report_of_thread(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
+    async def _report_of_thread(self, thread: GraphThread | None, caller: WaitingCaller) -> SagaReport | None:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
-        # A run that takes an earlier saga to its end, after that saga's pivot, has the report of that earlier saga.
-        saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
+        # A run that finishes an earlier saga after its pivot returns that saga's report.
+        saga_id = origin and (origin.saga_ref.finishes or origin.saga_ref.saga)
         if not saga_id:
             return None
         try:
@@ -721,10 +723,10 @@ class Countermand:
             if engine.running and self in engine.owners:
                 return engine
 
-        key = (self.task_queue, self.settings, self.role)
+        key = (self.task_queue, self.settings, self.worker_options)
         parts = (*self._given_tools, *self.activities.registry.added.values(), *self.interceptors)
         given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-        start = partial(ApplicationEngine, *given, is_named=self._name is not None, role=self.role)
+        start = partial(ApplicationEngine, *given, is_named=self._name is not None, worker_options=self.worker_options)
         engine = _engines.acquire(self, key, parts, start)
         self._engine = engine
 

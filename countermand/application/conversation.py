@@ -5,15 +5,15 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
-from countermand.agents.calls.caller import blocking
-from countermand.agents.calls.step import log_pending
-from countermand.agents.calls.transaction import logger
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.session_state import Say, TurnTicket
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.langgraph.calls.step_call import log_pending
+from countermand.agents.langgraph.transaction.transaction import logger
+from countermand.saga.client.loop_bridge import blocking
 from countermand.saga.model.reports import SagaReport
 
-_LOOK_EVERY = 2.0
+_POLL_INTERVAL = 2.0
 """Seconds between polls for calls that wait for a person or a provider."""
 
 
@@ -30,7 +30,7 @@ class Conversation:
 
     def __init__(
         self,
-        connect: Callable[[], Awaitable[Chat]],
+        connect: Callable[[], Awaitable[ChatClient]],
         admitted: Callable[[], AbstractAsyncContextManager[object]],
         session: str,
         user: str | None,
@@ -70,40 +70,40 @@ class Conversation:
 
         chat = await self._connect()
         attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
-        message = Say(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
+        message = SendMessageRequest(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
 
-        saying: asyncio.Task[TurnTicket] | None = None
+        sending: asyncio.Task[AcceptedTurn] | None = None
         try:
             async with self._admitted():
                 # An existing session keeps the policy and the model that it began with, so refuse one with others.
                 await chat.check_unchanged(self.session)
-                # A message may arrive although its sender is cancelled. The shield keeps the ticket, to stop that turn.
-                saying = asyncio.create_task(chat.say(message, idempotency_key))
-                ticket = await asyncio.shield(saying)
-            return await _result(chat, ticket)
+                # The message may arrive even if the caller is cancelled. Shield it to learn which turn to stop.
+                sending = asyncio.create_task(chat.say(message, idempotency_key))
+                accepted = await asyncio.shield(sending)
+            return await _result(chat, accepted)
         except asyncio.CancelledError:
-            if saying is None:
+            if sending is None:
                 # The message was not sent, so there is no turn to stop.
                 raise
-            ticket = await saying
-            await chat.cancel(ticket, "its caller stopped waiting")
+            accepted = await sending
+            await chat.cancel(accepted, "its caller stopped waiting")
             # Wait for the rollback: the process may be about to exit.
-            await chat.result(ticket)
+            await chat.result(accepted)
             raise
 
     say = blocking(asay)
 
 
-async def _result(chat: Chat, ticket: TurnTicket) -> TurnResult:
+async def _result(chat: ChatClient, accepted: AcceptedTurn) -> TurnResult:
     """Wait for a turn's result. Meanwhile, log what the turn waits for, so that the program does not seem to hang."""
-    result = asyncio.create_task(chat.result(ticket))
+    result = asyncio.create_task(chat.result(accepted))
     logged: set[str] = set()
     try:
         while True:
-            done, _ = await asyncio.wait([result], timeout=_LOOK_EVERY)
+            done, _ = await asyncio.wait([result], timeout=_POLL_INTERVAL)
             if done:
                 return result.result()
-            report = await chat.report(ticket)
+            report = await chat.report(accepted)
             if report is not None:
                 _log_new_waits(report, logged)
     finally:

@@ -29,12 +29,13 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
-from countermand.agents.calls.engine import Engine, EnterApplication, ToolActivities
-from countermand.agents.calls.transaction import logger
 from countermand.agents.chat.served_graph import queue_of_runs
-from countermand.runtime.deployment import deployment_of, stand_by
-from countermand.saga.execution.evidence import read_environment
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES, quoted
+from countermand.agents.langgraph.transaction.engine import TransactionEngine
+from countermand.agents.langgraph.transaction.tool_activities import ApplicationContextInterceptor, ToolActivities
+from countermand.agents.langgraph.transaction.transaction import logger
+from countermand.runtime.worker_versioning import deployment_of, stand_by
+from countermand.saga.execution.undo_verification import read_environment
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, quoted
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.toolset import Toolset
@@ -44,7 +45,7 @@ from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
 
 if TYPE_CHECKING:
-    from countermand.agents.chat.graph_host import HostedGraph
+    from countermand.agents.chat.serving.graph_host import HostedGraph
 
 T = TypeVar("T")
 
@@ -55,7 +56,7 @@ _RESTART_AFTER = timedelta(seconds=1)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Role:
+class WorkerOptions:
     """The options of a process's workers, which ``countermand worker`` sets.
 
     Attributes:
@@ -77,13 +78,13 @@ class Role:
     shared_tools: Toolset | None = None
 
 
-class ApplicationEngine(Engine):
+class ApplicationEngine(TransactionEngine):
     """Runs an application's workers on a background event loop, so leases and undos continue while its code blocks.
 
     It connects only when ``client`` is first awaited, so a run without a saga needs no server.
 
     ``own_queue``, the task queue for this process's calls, is unversioned: Temporal limits the queues per version, and
-    sagas of any build must reach it. A *build* is a version of the application's code; see ``runtime/deployment.py``.
+    sagas of any build must reach it. See ``countermand/runtime/worker_versioning.py``.
 
     Attributes:
         deployment: The version of its workers, if it has a build id.
@@ -100,7 +101,7 @@ class ApplicationEngine(Engine):
         interceptors: Sequence[Interceptor],
         *,
         is_named: bool,
-        role: Role,
+        worker_options: WorkerOptions,
     ) -> None:
         # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
         # loaded in this thread, because Python refuses some imports in others once the process exits.
@@ -122,33 +123,38 @@ class ApplicationEngine(Engine):
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.limits_models = settings.model_rate is not None
         self.is_development = settings.embedded
-        self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
+        self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
 
-        # A process that only runs graphs is no part of a build: the sagas of any build must reach it.
-        build_id = (role.build_id or settings.build_id) if role.queues else None
+        # A process that only runs graphs is not part of a build: the sagas of any build must reach it.
+        build_id = (worker_options.build_id or settings.build_id) if worker_options.queues else None
         self.deployment = deployment_of(task_queue, build_id) if build_id else None
 
         # These only prepare the workers. ``_run_workers`` starts them, and again after a failure.
-        runtime = runtime_with_metrics(role.metrics) if role.metrics else role.runtime
+        runtime = runtime_with_metrics(worker_options.metrics) if worker_options.metrics else worker_options.runtime
         serve = partial(
-            serving, settings, queues=role.queues, runtime=runtime, patience=role.patience, drains=role.is_worker
+            serving,
+            settings,
+            queues=worker_options.queues,
+            runtime=runtime,
+            patience=worker_options.patience,
+            drains=worker_options.is_worker,
         )
         self._serve_tools = partial(
             serve,
             tools,
             task_queue,
             activities=activities,
-            interceptors=[EnterApplication(activities), *interceptors],
+            interceptors=[ApplicationContextInterceptor(activities), *interceptors],
             build_id=build_id,
         )
         # The queue of the settings is not part of the application's version: other applications serve it too.
-        shared = role.shared_tools
+        shared = worker_options.shared_tools
         self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
         self._read_options = partial(options_of, settings)
 
         self._interceptors = interceptors
         self._is_named = is_named
-        self._role = role
+        self._worker_options = worker_options
         self._graphs: dict[str, HostedGraph] = {}
         self._pid = os.getpid()
         self._stop = asyncio.Event()
@@ -239,7 +245,7 @@ class ApplicationEngine(Engine):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
                 # A process without queues runs no rollbacks, and a dedicated worker is not a short script.
-                waits_for_others = self._role.queues is not None and not self._role.is_worker
+                waits_for_others = self._worker_options.queues is not None and not self._worker_options.is_worker
                 if waits_for_others and self._is_connected():
                     await self._finish_others(self._client.result())
         self._stop.set()
@@ -267,7 +273,7 @@ class ApplicationEngine(Engine):
                     # The workers have not started. The callers get the error, and the next one connects again.
                     self._client.set_exception(error)
                     return
-                if self._role.is_worker or not self.running:  # A dedicated worker exits with the error.
+                if self._worker_options.is_worker or not self.running:  # A dedicated worker exits with the error.
                     raise
                 logger.exception("the worker of %s has failed, and is started again", self.task_queue)
             self._client = self._loop.create_future()
@@ -287,7 +293,7 @@ class ApplicationEngine(Engine):
             # working folder and variables like DATABASE_URL, and only a process with the same ones undoes the step.
             self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
 
-            if not self._role.is_worker:  # A worker may start before 'countermand admin setup' has run.
+            if not self._worker_options.is_worker:  # A worker may start before 'countermand admin setup' has run.
                 await _check_namespace(client)
             async with self.worker_for_calls(client, self._interceptors):
                 self._start_graphs(client)
@@ -299,12 +305,12 @@ class ApplicationEngine(Engine):
 
     async def _stand_by(self, client: Client) -> None:
         """Wait until cancelled. Meanwhile, activate this process's build if no other one takes new sagas."""
-        # A worker for swarms alone must not activate its build: new chats would then go to a build without a worker.
-        if self.deployment is None or self._role.queues == "swarms":
+        # A worker for batches alone must not activate its build: new chats would then go to a build without a worker.
+        if self.deployment is None or self._worker_options.queues == "batches":
             await asyncio.Event().wait()
         else:
             build_id = self.deployment.version.build_id
-            await stand_by(client, self.task_queue, build_id, is_application=not self._role.is_worker)
+            await stand_by(client, self.task_queue, build_id, is_application=not self._worker_options.is_worker)
 
     def _start_graphs(self, client: Client) -> None:
         """Start a worker for each served graph that has none."""
@@ -329,22 +335,22 @@ class ApplicationEngine(Engine):
 
 
 @dataclass(frozen=True)
-class _Recipe:
-    """What an engine was made of.
+class _EngineConfig:
+    """The configuration that an engine was created with.
 
     Attributes:
         key: The values that must be equal for the engine to be reused.
-        parts: The objects that must be the very same, such as tools.
+        parts: The objects that must be identical, such as tools.
     """
 
     key: object
     parts: Sequence[object]
 
-    def matches(self, other: "_Recipe") -> bool:
+    def matches(self, other: "_EngineConfig") -> bool:
         return self.key == other.key and [*map(id, self.parts)] == [*map(id, other.parts)]
 
 
-class Engines:
+class EngineRegistry:
     """The registry of a process's engines.
 
     Streamlit runs a script again for each click, and so makes a new ``Countermand`` each time. Without this registry,
@@ -352,30 +358,30 @@ class Engines:
     """
 
     def __init__(self) -> None:
-        self._recipes: dict[ApplicationEngine, _Recipe] = {}
+        self._configs: dict[ApplicationEngine, _EngineConfig] = {}
         self._lock = threading.Lock()
 
     def acquire(
         self, owner: object, key: object, parts: Sequence[object], start: Callable[[], ApplicationEngine]
     ) -> ApplicationEngine:
         """Add ``owner`` to the engine with an equal ``key`` and identical ``parts``, or to a new one, and return it."""
-        wanted = _Recipe(key, parts)
+        wanted = _EngineConfig(key, parts)
         with self._lock:
-            self._recipes = {engine: recipe for engine, recipe in self._recipes.items() if engine.running}
-            matching = [engine for engine, recipe in self._recipes.items() if recipe.matches(wanted)]
+            self._configs = {engine: config for engine, config in self._configs.items() if engine.running}
+            matching = [engine for engine, config in self._configs.items() if config.matches(wanted)]
             engine = matching[0] if matching else start()
-            self._recipes[engine] = wanted
+            self._configs[engine] = wanted
             engine.owners.add(owner)
             self._close_idle(engine.task_queue)
             return engine
 
     def _close_idle(self, task_queue: str) -> None:
         """Close the unused engines of a task queue. A script leaves one each time that it declares its tools again."""
-        for engine in list(self._recipes):
+        for engine in list(self._configs):
             # ``used`` has the tools that this engine has called, and that it may still need for an undo.
             is_idle = not (engine.owners or engine.transactions or engine.activities.used)
             if engine.task_queue == task_queue and is_idle:
-                del self._recipes[engine]
+                del self._configs[engine]
                 # Closing blocks, and the caller holds the lock.
                 threading.Thread(target=engine.close, name="countermand-close").start()
 

@@ -18,15 +18,15 @@ from typing import Any, cast
 from langgraph.graph import StateGraph
 from langgraph.pregel import Pregel
 
-from countermand.agents.calls.graph_tools import tools_in
-from countermand.agents.chat.graph_loop import GraphLoop
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.chat.serving.event_loop import GraphEventLoop
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.langgraph.graph_tools import tools_in
+from countermand.agents.langgraph.wrap import wrapping_of
 from countermand.application.client import Countermand
+from countermand.application.langgraph_json import look_up_graph, prepare_current_folder
 from countermand.application.names import LONGEST_ID, module_at, name_after, task_queue_of
-from countermand.application.project import look_up_graph, prepare_current_folder
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.tools.loading import import_named
 
 _CLOSE_WITHIN = 10.0
@@ -51,8 +51,8 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
     else:
         target = look_up_graph(chosen)
         named_by = "langgraph.json"
-    place, _, attribute = target.rpartition(":")
-    module = _module_at(Path(place).resolve()) if place.endswith(".py") else place
+    location, _, attribute = target.rpartition(":")
+    module = _module_at(Path(location).resolve()) if location.endswith(".py") else location
     imported: object = import_named(f"{module}:{attribute}", named_by)
     name = f"{module}.{attribute}"[-LONGEST_ID:]
     if isinstance(imported, Countermand):
@@ -76,9 +76,9 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
 
 
 @cache
-def _loop_of_factories() -> GraphLoop:
+def _loop_of_factories() -> GraphEventLoop:
     """The event loop on which graphs are built, and then run. An MCP session or a pool works only on its own loop."""
-    return GraphLoop()
+    return GraphEventLoop()
 
 
 def _build(factory: object, name: str, resources: ExitStack) -> object:

@@ -18,7 +18,7 @@ from typing import Any, cast
 from langgraph.pregel import Pregel
 
 from countermand._files import make_private_folder
-from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.langgraph.wrap import wrapping_of
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
 

@@ -67,8 +67,9 @@ def _add_command(location: str, group: Group, help_text: str) -> None:
     """Register the command at ``module:attribute`` in the package ``commands``, without importing its module.
 
     The help text is given here and not as a docstring, so that ``countermand --help`` imports no command either.
+    The command is named like the attribute, without a suffix ``_commands``.
     """
-    name = location.partition(":")[2]
+    name = location.partition(":")[2].removesuffix("_commands")
     app.command(f"countermand.cli.commands.{location}", name=name, help=help_text, group=group)
 
 
@@ -85,7 +86,7 @@ _add_command(
 _add_command(
     "web:web",
     _RUN_AGENTS,
-    """Show chats, sagas, approvals and swarms on a web page.
+    """Show chats, sagas, approvals and batches on a web page.
 
     Example: countermand web
     """,
@@ -141,14 +142,14 @@ _add_command(
     """,
 )
 _add_command(
-    "swarm.command:swarm",
+    "batch.command:batch_commands",
     _RUN_AGENTS,
     """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
 
     The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
     attention, 1 error.
 
-    Example: countermand swarm run orders.jsonl --graph app:agent
+    Example: countermand batch run orders.jsonl --graph app:agent
     """,
 )
 _add_command(
@@ -223,7 +224,7 @@ SECRETS_FOLDER = "COUNTERMAND_SECRETS_FOLDER"
 _VARIABLE = re.compile(r"[A-Z][A-Z0-9_]*")
 
 
-class _Failure(NamedTuple):
+class _CommandFailure(NamedTuple):
     """How a command has failed: its exit code, and the lines to print."""
 
     code: int
@@ -289,44 +290,44 @@ def _output_failed(error: OutputBroken) -> int:
     if error.errno == EPIPE:
         # A reader such as head has closed the pipe early, which needs no message.
         return BROKEN_PIPE
-    return _report(_Failure(ERROR, [f"standard output: {error.strerror}"]))
+    return _report(_CommandFailure(ERROR, [f"standard output: {error.strerror}"]))
 
 
-def _describe(error: Exception) -> _Failure:
+def _describe(error: Exception) -> _CommandFailure:
     """Choose the exit code and the messages for an exception."""
     if isinstance(error, CommandError):
-        return _Failure(error.code, [str(error)])
+        return _CommandFailure(error.code, [str(error)])
     if isinstance(error, CycloptsError):
-        return _Failure(USAGE, [_describe_usage(error)])
+        return _CommandFailure(USAGE, [_describe_usage(error)])
     return _describe_library_error(error)
 
 
-def _describe_library_error(error: Exception) -> _Failure:
+def _describe_library_error(error: Exception) -> _CommandFailure:
     """Describe an error from below the command line. An error of a kind that is not expected is reported as a bug."""
     # Imported here to keep --help and --version fast.
     from pydantic import ValidationError  # noqa: PLC0415
     from temporalio.service import RPCError  # noqa: PLC0415
 
     from countermand.saga.model.errors import CountermandError, unwrapped  # noqa: PLC0415
-    from countermand.saga.model.wording import as_one_line  # noqa: PLC0415
+    from countermand.saga.model.exception_formatting import as_one_line  # noqa: PLC0415
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
     error = unwrapped(error)
     if isinstance(error, SettingsInvalid):
-        return _Failure(USAGE, error.problems)
+        return _CommandFailure(USAGE, error.problems)
     if isinstance(error, CountermandError | ExtraMissing):
-        return _Failure(ERROR, [str(error)])
+        return _CommandFailure(ERROR, [str(error)])
     if isinstance(error, OSError) and error.strerror:
-        return _Failure(ERROR, [f"{error.filename or 'input or output'}: {error.strerror}"])
+        return _CommandFailure(ERROR, [f"{error.filename or 'input or output'}: {error.strerror}"])
     if isinstance(error, RPCError):
-        return _Failure(ERROR, [f"Temporal: {error.message}"])
+        return _CommandFailure(ERROR, [f"Temporal: {error.message}"])
     if isinstance(error, ValidationError):
-        return _Failure(USAGE, [_describe_invalid_value(error.errors()[0])])
+        return _CommandFailure(USAGE, [_describe_invalid_value(error.errors()[0])])
 
     if debugging():
         traceback.print_exception(error)
     advice = f"this is a bug; set {DEBUG}=1 to see the traceback"
-    return _Failure(ERROR, [f"{type(error).__name__}: {as_one_line(error)} ({advice})"])
+    return _CommandFailure(ERROR, [f"{type(error).__name__}: {as_one_line(error)} ({advice})"])
 
 
 def _describe_usage(error: CycloptsError) -> str:
@@ -352,7 +353,7 @@ def _describe_invalid_value(error: ErrorDetails) -> str:
     return f"{field}: {error['msg']}, not {error['input']!r}"
 
 
-def _report(failure: _Failure) -> int:
+def _report(failure: _CommandFailure) -> int:
     """Print a failure's messages to standard error, and return its exit code."""
     # If standard error can't be written either, the exit code must suffice.
     with suppress(OSError):

@@ -1,9 +1,9 @@
-"""Encryption of everything that Temporal and Redis store: a cipher, and the payload codec that uses it.
+"""Encryption of the payloads in Temporal and values in Redis: a cipher, and the payload codec that uses it.
 
 The key also proves who has written a payload. Anyone who can reach Temporal can send a signal to a saga, but without
 the key its argument is not encrypted, so it is refused. In a workflow, the codec can't raise that error itself (see
 ``in_workflow``). It replaces the payload by one with the encoding ``binary/refused``, and the converter for that
-encoding, ``_Unreadable``, raises the error.
+encoding, ``_UnreadablePayloadConverter``, raises the error.
 """
 
 import base64
@@ -29,7 +29,7 @@ from temporalio.converter import (
 from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.storage.envelope import Cipher, Envelope, key_ids_of
+from countermand.saga.storage.envelope import Cipher, EnvelopeCodec, key_ids_of
 
 KEY_VARIABLE = "COUNTERMAND_PAYLOAD_KEY"
 KEY_FILE = "payload.key"
@@ -51,7 +51,7 @@ class EncryptionError(CountermandError):
     """A key is invalid, or stored data was encrypted with a different key."""
 
 
-class AesGcm:
+class AesGcmCipher:
     """A ``Cipher``: AES-256-GCM (NIST SP 800-38D), with a random nonce in front of each ciphertext.
 
     Args:
@@ -94,9 +94,9 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
         self._in_workflow = in_workflow
 
     @property
-    def envelope(self) -> Envelope:
+    def envelope(self) -> EnvelopeCodec:
         """The envelope with the same keys, for the records that a client with this codec reads and writes."""
-        return Envelope(self._cipher, self._accept_plain)
+        return EnvelopeCodec(self._cipher, self._accept_plain)
 
     @override
     def with_context(self, context: SerializationContext) -> Self:
@@ -161,10 +161,14 @@ class UnencryptedPayloadConverter(CompositePayloadConverter):
 @cache
 def _shared_converters() -> tuple[EncodingPayloadConverter, ...]:
     """The SDK builds a converter for almost every payload. Shared parts keep pydantic's type adapters cached."""
-    return (*PydanticPayloadConverter().converters.values(), _Unreadable(_ENCODING), _Unreadable(_REFUSED))
+    return (
+        *PydanticPayloadConverter().converters.values(),
+        _UnreadablePayloadConverter(_ENCODING),
+        _UnreadablePayloadConverter(_REFUSED),
+    )
 
 
-class _Unreadable(EncodingPayloadConverter):
+class _UnreadablePayloadConverter(EncodingPayloadConverter):
     """The converter of payloads that the codec has refused, and of encrypted ones in a process without a key."""
 
     def __init__(self, encoding: bytes) -> None:
@@ -191,7 +195,7 @@ def new_key() -> str:
     return base64.b64encode(os.urandom(_KEY_BYTES)).decode()
 
 
-def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> AesGcm | None:
+def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> AesGcmCipher | None:
     """The cipher with the keys from ``COUNTERMAND_PAYLOAD_KEY``, or else from the folder's ``payload.key``.
 
     A key is 32 bytes in base64. Several keys are separated by white space, the newest first. None: there is no key.
@@ -215,4 +219,4 @@ def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> Ae
         keys = []
     if not keys or any(len(key) != _KEY_BYTES for key in keys):
         raise EncryptionError(f"{source}: a key must be 32 bytes in base64; generate one with: openssl rand -base64 32")
-    return AesGcm(keys)
+    return AesGcmCipher(keys)

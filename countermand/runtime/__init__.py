@@ -1,1 +1,4 @@
-"""What runs sagas: clients, workers, the plugin and the embedded servers."""
+"""What runs sagas: clients, workers, the plugin and the embedded servers.
+
+May import ``payloads``, ``telemetry`` and the layers below them.
+"""

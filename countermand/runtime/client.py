@@ -17,7 +17,7 @@ from temporalio.service import RPCError, RPCStatusCode, TLSConfig
 
 from countermand.payloads.converter import data_converter, storage_in
 from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError, load_cipher
-from countermand.runtime.embedded.endpoints import Endpoints, access_secret
+from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
@@ -33,7 +33,7 @@ _RETRY_AFTER = 0.1
 
 
 async def connect(
-    endpoints: Endpoints,
+    endpoints: ServerEndpoints,
     plugin: Plugin | None = None,
     *,
     settings: Settings | None = None,
@@ -84,13 +84,13 @@ async def connect(
 
 def _reader_plugin(tools: Toolset, settings: Settings) -> Plugin:
     """Return a plugin that attaches the tools and the records to a client, for ``tools_of`` and ``records_of``."""
-    from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
+    from countermand.runtime.databases import open_records  # noqa: PLC0415 - other clients start faster without SQL
 
     # These interceptors only carry the objects: a client has no other place for them.
     return SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
 
 
-def _check_encrypted(client: Client, endpoints: Endpoints, settings: Settings) -> None:
+def _check_encrypted(client: Client, endpoints: ServerEndpoints, settings: Settings) -> None:
     """Refuse to use external servers without a payload key, unless the settings explicitly allow that."""
     # Embedded servers create their own key, and a test server holds no real data.
     may_be_plain = endpoints.embedded or settings.test_server or settings.accept_plain_payloads
@@ -120,7 +120,7 @@ def load_profile(settings: Settings) -> ClientConnectConfig:
 
 
 async def _connect(
-    endpoints: Endpoints,
+    endpoints: ServerEndpoints,
     plugins: list[Plugin],
     converter: DataConverter,
     profile: ClientConnectConfig,

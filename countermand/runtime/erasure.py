@@ -6,7 +6,7 @@ No transaction spans these stores, so two rules make an erasure safe:
 - It finds everything through the workflows that Temporal lists under the user's name, and deletes those last. So an
   erasure that was interrupted can simply be repeated.
 
-The audit log can't be changed. It has only digests of a saga's data, under a *salt* of that saga, which is deleted.
+The audit log is append-only. It stores arguments and results as salted digests, so erasure deletes the salts.
 """
 
 import asyncio
@@ -17,17 +17,18 @@ from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
-from countermand.agents.calls.recorder import RECORDING
+from countermand.agents.batch.lines import BatchRef
 from countermand.agents.chat.attachments import Attachments
 from countermand.agents.chat.client import read_session
-from countermand.agents.chat.session import ChatSession
 from countermand.agents.chat.session_state import TurnState
-from countermand.agents.swarm.state import SwarmState
-from countermand.cache.connection import Connection, RedisUnavailable
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.langgraph.transaction.run_recorder import RECORDING
+from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
-from countermand.saga.audit.log import Salts
-from countermand.saga.history.requests import (
+from countermand.cache.session_feed import SessionFeed
+from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
     bounded_gather,
     if_found,
@@ -35,36 +36,34 @@ from countermand.saga.history.requests import (
     owner_query,
     read_start_input,
 )
-from countermand.saga.history.runs import describe_workflow
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import AUDIT, COMPLETION, LATE, saga_id_of, workflow_ids_of
+from countermand.saga.model.ids import AUDIT, BATCH_TYPES, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED
-from countermand.saga.model.types import Frozen, Principal
+from countermand.saga.model.types import FrozenModel, Principal
 from countermand.saga.records.store import records_of
-from countermand.saga.recovery.sagas import read_recorded_saga
+from countermand.saga.recovery.saga_reader import read_recorded_saga
 
 if TYPE_CHECKING:
-    from countermand.cache.checkpoints import SqlSaver
+    from countermand.cache.sql_checkpointer import SqlCheckpointer
 
 _SESSION = "ChatSession"
-_SWARM = "Swarm"
 
 _NOT_SAGAS = {"SessionTurn", "RelayedTurn", "StoredData"}
 """Workflows that only hold a message or pass it on to its saga. They are erased, but not counted as sagas."""
 
 
-class _Run(NamedTuple):
+class _WorkflowRunRef(NamedTuple):
     """A run to delete. An empty ``run_id`` means the workflow's newest run."""
 
     workflow_id: str
     run_id: str = ""
 
 
-class NotErased(CountermandError):
+class ErasureRefused(CountermandError):
     """The user's data is still needed, or can't be reached; the message says which, and what to do."""
 
 
-class Erased(Frozen):
+class ErasureReport(FrozenModel):
     """What was erased."""
 
     conversations: int
@@ -73,41 +72,47 @@ class Erased(Frozen):
 
 
 async def forget(
-    client: Client, redis: Connection, salts: Salts, threads: "SqlSaver", *, user: str, tenant: str = "default"
-) -> Erased:
+    client: Client,
+    redis: RedisConnection,
+    salts: SaltStore,
+    threads: "SqlCheckpointer",
+    *,
+    user: str,
+    tenant: str = "default",
+) -> ErasureReport:
     """Erase what is stored about a user. It can be repeated, and continues where an interrupted call has stopped.
 
     The audit log keeps its entries and stays verifiable. Without their salts, its digests say nothing about the data.
     Temporal deletes in the background, usually within a minute.
 
     Raises:
-        NotErased: A saga or a batch of the user has not ended, or Redis is unavailable.
+        ErasureRefused: A saga or a batch of the user has not ended, or Redis is unavailable.
     """
     owner = Principal(user=user, tenant=tenant)
     listed = [run async for run in client.list_workflows(owner_query(owner))]
     sessions = {run.id for run in listed if run.workflow_type == _SESSION}
-    swarms = [run for run in listed if run.workflow_type == _SWARM]
+    batches = [run for run in listed if run.workflow_type in BATCH_TYPES]
     recorded = await records_of(client).ids_of(owner)
-    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, _SWARM}}
+    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, *BATCH_TYPES}}
 
     # Check before anything changes, so that a refusal leaves the conversations open.
-    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), swarms)
+    await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), batches)
     await bounded_gather(lambda name: if_found(client.get_workflow_handle(name).signal(ChatSession.close)), sessions)
     # A turn may have begun since that check. None can now that the conversations are closed, so check again.
     sagas |= await _ids_of_turns(client, sessions)
-    ended = await _ended_runs(client, owner, sagas, swarms)
+    ended = await _ended_runs(client, owner, sagas, batches)
 
     await _erase_from_redis(redis, tenant, sessions)
-    # With the setting ``record_runs``, a saga's input and model answers are stored as one more thread.
+    # With the setting ``record_runs``, a saga's input and model responses are stored as one more thread.
     recordings = [RECORDING + saga for saga in sagas]
     await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *recordings])
     had_salt = await _delete_salts(salts, sagas)
     await records_of(client).erase(owner)
 
     # The listed runs are deleted last: a repeated call finds everything else through them.
-    listed_runs = {_Run(run.id, run.run_id) for run in listed}
-    ended_runs = {_Run(run.id, run.run_id) for run in ended}
-    pages = await _pages(client, owner, swarms)
+    listed_runs = {_WorkflowRunRef(run.id, run.run_id) for run in listed}
+    ended_runs = {_WorkflowRunRef(run.id, run.run_id) for run in ended}
+    pages = await _pages(client, owner, batches)
     files = await _files(client, tenant, ended)
     await _delete(client, pages | files)
     await _delete(client, ended_runs - listed_runs)
@@ -116,19 +121,19 @@ async def forget(
     # Some ids in ``sagas`` were only derived from the numbers of turns. Count the sagas of which there was a trace.
     had_workflow = sagas & {run.id for run in ended if run.workflow_type not in _NOT_SAGAS}
     erased = had_salt | recorded | had_workflow
-    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
+    return ErasureReport(conversations=len(sessions), batches=len({run.id for run in batches}), sagas=len(erased))
 
 
-async def _erase_from_redis(redis: Connection, tenant: str, sessions: set[str]) -> None:
+async def _erase_from_redis(redis: RedisConnection, tenant: str, sessions: set[str]) -> None:
     try:
         for session in sessions:
             await ContextCache(redis, tenant=tenant).erase(session)
-            await Feed(redis, tenant=tenant).erase(session)
+            await SessionFeed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
-        raise NotErased("Redis is unavailable: run the command again when it is back") from error
+        raise ErasureRefused("Redis is unavailable: run the command again when it is back") from error
 
 
-async def _delete_salts(salts: Salts, sagas: set[str]) -> set[str]:
+async def _delete_salts(salts: SaltStore, sagas: set[str]) -> set[str]:
     """Delete the salts of the sagas' audit entries, and return the sagas that had one."""
     had_salt: set[str] = set()
     for saga in sagas:
@@ -138,7 +143,7 @@ async def _delete_salts(salts: Salts, sagas: set[str]) -> set[str]:
 
 
 async def _ids_of_turns(client: Client, sessions: set[str]) -> set[str]:
-    """Return every workflow id that the sessions' turns can have. Raises ``NotErased`` if a turn has not ended.
+    """Return every workflow id that the sessions' turns can have. Raises ``ErasureRefused`` if a turn has not ended.
 
     The ids are derived from the number of turns, because Temporal does not list all of these workflows for the user.
     """
@@ -166,10 +171,10 @@ async def _ids_of_turns(client: Client, sessions: set[str]) -> set[str]:
 
 
 async def _ended_runs(
-    client: Client, owner: Principal, sagas: set[str], swarms: list[WorkflowExecution]
+    client: Client, owner: Principal, sagas: set[str], batches: list[WorkflowExecution]
 ) -> list[WorkflowExecution]:
-    """Return the newest run of each workflow of the sagas and the batches. Raises ``NotErased`` unless all ended."""
-    workflow_ids = {run.id for run in swarms}
+    """Return the newest run of each saga and batch workflow. Raises ``ErasureRefused`` unless all have ended."""
+    workflow_ids = {run.id for run in batches}
     for saga in sagas:
         # The saga's own workflow, its recovery, its revocation and its residuals. Each may have started one more
         # workflow, which retries its append to the audit log.
@@ -190,7 +195,7 @@ async def _ended_runs(
 
 
 async def _check_ended(client: Client, run: WorkflowExecution) -> None:
-    """Raise ``NotErased`` if a workflow is running, or was terminated with effects that are still to be undone."""
+    """Raise ``ErasureRefused`` if a workflow is running, or was terminated with effects that are still to be undone."""
     if run.status is WorkflowExecutionStatus.RUNNING:
         raise _still_open(run.id)
     if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
@@ -214,56 +219,62 @@ async def _deliveries_to(client: Client, sagas: set[str]) -> list[WorkflowExecut
     return deliveries
 
 
-def _still_open(name: str) -> NotErased:
-    return NotErased(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
+def _still_open(name: str) -> ErasureRefused:
+    return ErasureRefused(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
 
 
-async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[_Run]:
+async def _pages(client: Client, owner: Principal, batches: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
     """Return the workflows that store the batches' lines, except those that another user's batch also uses.
 
-    The lines are stored in *pages*. A page's id is a digest, so two users who have run the same batch can share them.
+    A page's id is a digest, so two users who run the same batch can share pages.
     """
     runs_of_others: list[WorkflowExecution] = []
-    for swarm_id in {run.id for run in swarms}:
-        runs = client.list_workflows(f"WorkflowId = '{swarm_id}'")
+    for batch_id in {run.id for run in batches}:
+        runs = client.list_workflows(f"WorkflowId = '{batch_id}'")
         runs_of_others += [run async for run in runs if owner_in(run.typed_search_attributes) != owner]
 
-    own_pages = await _pages_used_by(client, swarms)
+    own_pages = await _pages_used_by(client, batches)
     pages_of_others = await _pages_used_by(client, runs_of_others)
     return own_pages - pages_of_others
 
 
-async def _pages_used_by(client: Client, swarms: list[WorkflowExecution]) -> set[_Run]:
-    pages: set[_Run] = set()
-    for run in swarms:
-        state = await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id))
+class _BatchInputFields(BaseModel):
+    """The part of a batch's input that every release has."""
+
+    batch: BatchRef
+
+
+async def _pages_used_by(client: Client, batches: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
+    pages: set[_WorkflowRunRef] = set()
+    for run in batches:
+        state = await if_found(read_start_input(client, run.id, _BatchInputFields, run_id=run.run_id))
         if state:
-            pages.update(_Run(page.workflow_id) for page in state.batch.pages)
+            pages.update(_WorkflowRunRef(page.workflow_id) for page in state.batch.pages)
     return pages
 
 
-class _Message(BaseModel):
+class _TurnInputFields(BaseModel):
     """The relevant part of a turn's input."""
 
     attachments: Attachments = ()
 
 
-async def _files(client: Client, tenant: str, runs: list[WorkflowExecution]) -> set[_Run]:
+async def _files(client: Client, tenant: str, runs: list[WorkflowExecution]) -> set[_WorkflowRunRef]:
     """Return the workflows that store the files which were attached to the turns among ``runs``."""
     turns = [run for run in runs if run.workflow_type in {"GraphTurn", "RelayedTurn"}]
-    messages = await bounded_gather(lambda turn: if_found(read_start_input(client, turn.id, _Message)), turns)
+    messages = await bounded_gather(lambda turn: if_found(read_start_input(client, turn.id, _TurnInputFields)), turns)
 
-    parts: set[_Run] = set()
+    parts: set[_WorkflowRunRef] = set()
     for message in messages:
         if message is None:
             continue
         for file in message.attachments:
-            parts.update(_Run(workflow_id) for workflow_id in file.workflow_ids(tenant))
+            parts.update(_WorkflowRunRef(workflow_id) for workflow_id in file.workflow_ids(tenant))
     return parts
 
 
-async def _delete(client: Client, runs: set[_Run]) -> None:
-    async def delete(run: _Run) -> None:
+async def _delete(client: Client, runs: set[_WorkflowRunRef]) -> None:
+    async def delete(run: _WorkflowRunRef) -> None:
         name = RunName(workflow_id=run.workflow_id, run_id=run.run_id)
         request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=name)
         await if_found(client.workflow_service.delete_workflow_execution(request))

@@ -25,9 +25,9 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.saga.history.requests import initial_state
-from countermand.saga.model.in_workflow import workflow_logger
+from countermand.saga.history.temporal_queries import initial_state
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
+from countermand.saga.model.workflow_helpers import workflow_logger
 
 _INTERVAL = 0.5
 """Seconds between two checks of the event loop. A loop that does not respond for this long counts as blocked."""
@@ -43,7 +43,7 @@ _OUR_PREFIX = "countermand."
 _SIGNALS_WITHOUT_ARGUMENT = {"countermand.close", "countermand.renew"}
 
 
-class BlockedLoopWatch(Interceptor):
+class BlockedLoopWatchdog(Interceptor):
     """Keeps a worker's activities alive while a tool blocks the event loop, and logs which tool does.
 
     An ``async`` tool that calls ``time.sleep(30)`` also stops the heartbeats of all other activities, which go through
@@ -58,7 +58,7 @@ class BlockedLoopWatch(Interceptor):
 
     @override
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _TrackRunning(next, self._running)
+        return _RunningActivityTracker(next, self._running)
 
     @contextmanager
     def watching(self) -> Generator[None]:
@@ -108,8 +108,8 @@ class BlockedLoopWatch(Interceptor):
         await asyncio.gather(*beats, return_exceptions=True)
 
 
-class _TrackRunning(ActivityInboundInterceptor):
-    """Keeps a handle of each running activity of ours in a set, from which ``BlockedLoopWatch`` sends heartbeats."""
+class _RunningActivityTracker(ActivityInboundInterceptor):
+    """Keeps a handle of each running activity of ours in a set, from which ``BlockedLoopWatchdog`` sends heartbeats."""
 
     def __init__(self, inner: ActivityInboundInterceptor, running: set[AsyncActivityHandle]) -> None:
         super().__init__(inner)
@@ -135,7 +135,7 @@ class _TrackRunning(ActivityInboundInterceptor):
             self._running.discard(handle)
 
 
-class EmptyRequests(Interceptor):
+class EmptySignalAndUpdateFilter(Interceptor):
     """Drops Countermand's signals and rejects its updates if they need an argument and have none.
 
     Only an encrypted payload proves that its sender has the key. A handler that is called without its argument would
@@ -144,10 +144,10 @@ class EmptyRequests(Interceptor):
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        return _RequireArguments
+        return _EmptySignalAndUpdateInbound
 
 
-class _RequireArguments(WorkflowInboundInterceptor):
+class _EmptySignalAndUpdateInbound(WorkflowInboundInterceptor):
     @override
     async def handle_signal(self, input: HandleSignalInput) -> None:
         needs_argument = input.signal.startswith(_OUR_PREFIX) and input.signal not in _SIGNALS_WITHOUT_ARGUMENT
@@ -164,7 +164,7 @@ class _RequireArguments(WorkflowInboundInterceptor):
         return await super().handle_update_handler(input)
 
 
-class InitialState(ClientInterceptor):
+class PlannedSagaStartInterceptor(ClientInterceptor):
     """Starts a planned saga under an id that was never used, and with its search attributes already set.
 
     The saga would otherwise publish those attributes itself, which costs Temporal another write.
@@ -172,10 +172,10 @@ class InitialState(ClientInterceptor):
 
     @override
     def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
-        return _PlannedSagaStarts(next)
+        return _PlannedSagaStartOutbound(next)
 
 
-class _PlannedSagaStarts(OutboundInterceptor):
+class _PlannedSagaStartOutbound(OutboundInterceptor):
     @override
     async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
         plan = input.args[0] if input.workflow == PLANNED_SAGA and input.args else None

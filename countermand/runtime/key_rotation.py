@@ -4,12 +4,10 @@ After a new key was put first in the list, three kinds of data still need the ol
 
 - Values in SQL get the new key.
 - The workflows that never close, locks and conversations, continue with a new history.
-- All other histories can't be changed, and expire. ``rekey`` notes its time, the *rotation*. A workflow that has
-  started after it has only the new key, so the old one can go when no earlier workflow is left.
+- All other histories can't be changed, and expire. ``rekey`` records the time of the rotation. Workflows that start
+  later use only the new key, so the old one can be removed when no earlier workflow is left.
 
 Redis needs nothing: a value that can't be read is a miss.
-
-An *envelope* encrypts (*seals*) the values in SQL, with the same keys as the client's payloads.
 """
 
 import asyncio
@@ -24,19 +22,19 @@ from typing import Any
 from sqlalchemy import Engine, delete, insert, select
 from temporalio.client import Client, WorkflowExecution, WorkflowHandle
 
-from countermand.agents.chat.session import ChatSession
-from countermand.cache.checkpoints import CHECKPOINT_SCHEMA, SEALED_CHECKPOINTS
-from countermand.payloads.encryption import KEY_VARIABLE, AesGcm, EncryptionError, key_id_of
-from countermand.runtime.audit_log import checkpoints_location, log_location
-from countermand.saga.audit.database import LOG_SCHEMA, SEALED_RECORDS, RotationRow
-from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA, SEALED_CHECKPOINTS
+from countermand.payloads.encryption import KEY_VARIABLE, AesGcmCipher, EncryptionError, key_id_of
+from countermand.runtime.databases import checkpoints_location, log_location
+from countermand.saga.audit.database import LOG_SCHEMA, SEALED_RECORDS, KeyRotationRow
+from countermand.saga.history.temporal_queries import bounded_gather, if_found
 from countermand.saga.locks.service import SHARDS, LockService
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.types import Frozen
-from countermand.saga.records.sealing import envelope_of
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.records.encryption import envelope_of
 from countermand.saga.storage.database import open_database, reading, writing
-from countermand.saga.storage.envelope import Envelope, Place, Undecodable, key_id_in
-from countermand.saga.storage.rekeying import SealedColumns
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue, key_id_in
+from countermand.saga.storage.rekeying import EncryptedColumns
 from countermand.settings import Settings
 
 _RENEWED_WITHIN = 10
@@ -46,7 +44,7 @@ _WORKFLOWS_SHOWN = 3
 _BATCHES_PER_PROGRESS_LINE = 50
 
 
-class Rekeyed(Frozen):
+class KeyRotationReport(FrozenModel):
     """What ``rekey`` has done.
 
     Attributes:
@@ -62,7 +60,7 @@ class Rekeyed(Frozen):
     workflows: int
 
 
-class KeyUse(Frozen):
+class KeyUsage(FrozenModel):
     """What still needs which key.
 
     Attributes:
@@ -78,7 +76,7 @@ class KeyUse(Frozen):
     last_closed: datetime | None = None
 
 
-async def rekey(client: Client, settings: Settings, progress: Callable[[str], None]) -> Rekeyed:
+async def rekey(client: Client, settings: Settings, progress: Callable[[str], None]) -> KeyRotationReport:
     """Encrypt all that can be rewritten with the client's first key. This can be interrupted and repeated.
 
     Raises:
@@ -89,7 +87,7 @@ async def rekey(client: Client, settings: Settings, progress: Callable[[str], No
     if envelope.cipher is None:
         raise EncryptionError(f"there is no key to encrypt with: set {KEY_VARIABLE}")
 
-    with _sealed_columns(settings) as databases:
+    with _encrypted_columns(settings) as databases:
         log_engine = databases[0].engine
         rotated = await asyncio.to_thread(_read_rotation, log_engine, envelope)
         values, unreadable = await asyncio.to_thread(_rekey_values, databases, envelope, progress)
@@ -100,18 +98,20 @@ async def rekey(client: Client, settings: Settings, progress: Callable[[str], No
 
     progress("Giving locks and conversations new histories")
     workflows = await _renew_histories(client, started_before=rotated)
-    return Rekeyed(key_id=key_id_in(envelope.header), values=values, unreadable=unreadable, workflows=workflows)
+    return KeyRotationReport(
+        key_id=key_id_in(envelope.header), values=values, unreadable=unreadable, workflows=workflows
+    )
 
 
-async def read_key_use(client: Client, settings: Settings) -> KeyUse:
+async def read_key_usage(client: Client, settings: Settings) -> KeyUsage:
     """Find out what still needs which key. Raises ``AuditError`` if a database is unavailable."""
     values = Counter[str]()
-    with _sealed_columns(settings) as databases:
+    with _encrypted_columns(settings) as databases:
         for database in databases:
             values += await asyncio.to_thread(database.count_by_key)
         rotated = await asyncio.to_thread(_read_rotation, databases[0].engine, envelope_of(client))
     if rotated is None:
-        return KeyUse(values=values)
+        return KeyUsage(values=values)
 
     earlier = f"StartTime < '{rotated.isoformat()}'"
     running = client.list_workflows(f"{earlier} AND ExecutionStatus = 'Running'", limit=_WORKFLOWS_SHOWN)
@@ -119,12 +119,12 @@ async def read_key_use(client: Client, settings: Settings) -> KeyUse:
     # A few runs suffice, because Temporal lists the most recently closed first.
     closed = client.list_workflows(f"{earlier} AND ExecutionStatus != 'Running'", limit=_WORKFLOWS_SHOWN)
     close_times = [run.close_time or run.start_time async for run in closed]
-    return KeyUse(
+    return KeyUsage(
         values=values, rotated=rotated, running=tuple(running_ids), last_closed=max(close_times, default=None)
     )
 
 
-async def renew_old_locks(client: Client, cipher: AesGcm) -> None:
+async def renew_old_locks(client: Client, cipher: AesGcmCipher) -> None:
     """Give a new history to each lock workflow that began under another key than the first.
 
     Workers do this when they start. A lock workflow never closes, so its history never expires. If the old key were
@@ -182,7 +182,7 @@ async def _renew_histories(client: Client, *, started_before: datetime) -> int:
 
 
 def _rekey_values(
-    databases: list[SealedColumns], envelope: Envelope, progress: Callable[[str], None]
+    databases: list[EncryptedColumns], envelope: EnvelopeCodec, progress: Callable[[str], None]
 ) -> tuple[int, int]:
     """Encrypt the databases' values again. Returns how many were encrypted, and how many could not be read."""
     values = 0
@@ -197,43 +197,43 @@ def _rekey_values(
 
 
 @contextmanager
-def _sealed_columns(settings: Settings) -> Generator[list[SealedColumns]]:
+def _encrypted_columns(settings: Settings) -> Generator[list[EncryptedColumns]]:
     """Open the database of the records, and then that of the checkpoints, if a worker has created it."""
     with ExitStack() as stack:
         log = open_database(log_location(settings), LOG_SCHEMA, create=False)
         stack.callback(log.dispose)
-        databases = [SealedColumns(log, SEALED_RECORDS)]
+        databases = [EncryptedColumns(log, SEALED_RECORDS)]
         location = checkpoints_location(settings)
         is_missing_file = isinstance(location, Path) and not location.exists()
         if not is_missing_file:
             checkpoints = open_database(location, CHECKPOINT_SCHEMA, create=False)
             stack.callback(checkpoints.dispose)
-            databases.append(SealedColumns(checkpoints, SEALED_CHECKPOINTS))
+            databases.append(EncryptedColumns(checkpoints, SEALED_CHECKPOINTS))
         yield databases
 
 
-def _read_rotation(engine: Engine, envelope: Envelope) -> datetime | None:
+def _read_rotation(engine: Engine, envelope: EnvelopeCodec) -> datetime | None:
     """Return the time since which all processes use the envelope's key; None if ``rekey`` has not run with it."""
     key_id = key_id_in(envelope.header)
     with reading(engine) as connection:
-        since = connection.scalar(select(RotationRow.since).filter_by(key_id=key_id))
+        since = connection.scalar(select(KeyRotationRow.since).filter_by(key_id=key_id))
     if since is None:
         return None
     try:
-        return datetime.fromisoformat(envelope.open(since, _place_of_rotation(key_id)).decode())
-    except Undecodable as error:
-        raise AuditError(f"{error}: delete it from {RotationRow.__tablename__}") from error
+        return datetime.fromisoformat(envelope.open(since, _location_of_rotation(key_id)).decode())
+    except UndecodableValue as error:
+        raise AuditError(f"{error}: delete it from {KeyRotationRow.__tablename__}") from error
 
 
-def _write_rotation(engine: Engine, envelope: Envelope, rotated: datetime) -> None:
-    """Store the time of the rotation. It is sealed, because it decides when an old key is said to be unneeded."""
+def _write_rotation(engine: Engine, envelope: EnvelopeCodec, rotated: datetime) -> None:
+    """Store the time of the rotation. It is encrypted against tampering: it decides when old keys can go."""
     key_id = key_id_in(envelope.header)
-    since = envelope.seal(rotated.isoformat().encode(), _place_of_rotation(key_id))
+    since = envelope.seal(rotated.isoformat().encode(), _location_of_rotation(key_id))
     with writing(engine) as connection:
         # Delete the rows of other keys too: if such a key became current again, its old time would be wrong.
-        connection.execute(delete(RotationRow))
-        connection.execute(insert(RotationRow).values(key_id=key_id, since=since))
+        connection.execute(delete(KeyRotationRow))
+        connection.execute(insert(KeyRotationRow).values(key_id=key_id, since=since))
 
 
-def _place_of_rotation(key_id: str) -> Place:
-    return Place("", "time of a rotation", key_id)
+def _location_of_rotation(key_id: str) -> StorageLocation:
+    return StorageLocation("", "time of a rotation", key_id)

@@ -13,41 +13,43 @@ from temporalio.worker import ReplayerConfig, Worker, WorkerConfig, WorkflowRunn
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.chat.graph_host import GraphHost
-from countermand.agents.chat.relay import RelayedTurn
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.session_turn import ContextActivities, SessionTurn, summary_of_turn
+from countermand.agents.batch.lines import read_page
+from countermand.agents.batch.workflow import BatchWorkflow
+from countermand.agents.chat.serving.graph_host import GraphHost
 from countermand.agents.chat.store import ConversationStore, progress_listener
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import result_of_turn
+from countermand.agents.chat.turn_io import result_of_turn
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.chat.workflows.relayed_turn import RelayedTurn
+from countermand.agents.chat.workflows.session_turn import ContextActivities, SessionTurn, summary_of_turn
 from countermand.agents.models.prices import Prices
-from countermand.agents.swarm.lines import read_page
-from countermand.agents.swarm.workflow import Swarm
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
 from countermand.payloads.converter import data_converter
-from countermand.runtime.deployment import upgrading_runner
-from countermand.runtime.interceptors import BlockedLoopWatch, EmptyRequests, InitialState
+from countermand.runtime.interceptors import (
+    BlockedLoopWatchdog,
+    EmptySignalAndUpdateFilter,
+    PlannedSagaStartInterceptor,
+)
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
-from countermand.saga.actions import find_action
+from countermand.runtime.worker_versioning import upgrading_runner
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
-from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.history.requests import StoredData
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
+from countermand.saga.history.temporal_queries import StoredData
+from countermand.saga.idempotency.once_per import find_action
 from countermand.saga.locks.service import LockService, LocksWorkflow
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
-from countermand.saga.pipeline.pipeline import Pipeline
-from countermand.saga.planned import PlannedSaga
+from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.saga.policy.daily_limits import LimitsWorkflow
-from countermand.saga.records.store import AuditWriter, Records
-from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion, hold_late_result
-from countermand.saga.recovery.drain import check_drained
+from countermand.saga.records.store import AuditWriter, SagaRecordStore
+from countermand.saga.recovery.completion_delivery import CompletionDelivery, deliver_completion, hold_late_result
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
-from countermand.saga.recovery.retrying import RetryActivity
+from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
+from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.saga.revocation.job import (
     RevocationCheck,
     RevocationJob,
@@ -57,6 +59,8 @@ from countermand.saga.revocation.job import (
 )
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
+from countermand.saga.workflows.application_saga import ApplicationSaga
+from countermand.saga.workflows.planned_saga import PlannedSaga
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.toolset import BUILTIN, count_in_day
 from countermand.tools.registry import module_of
@@ -95,7 +99,7 @@ class CountermandPlugin(SimplePlugin):
         notify: Apprise URLs to notify when a person must act. Give all workers of a task queue the same ones.
         site: The address of the web page, to which those notifications link.
         prices: Prices of models that replace the list prices.
-        cipher: Encrypts everything that Temporal stores; see ``Cipher``.
+        cipher: Encrypts the payloads and failures that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the conversations; give all workers the same one. By default they are in memory, so that
             only this process can continue them.
 
@@ -118,7 +122,7 @@ class CountermandPlugin(SimplePlugin):
         tools: Toolset,
         *,
         cache: ContextCache | None = None,
-        feed: Feed | None = None,
+        feed: SessionFeed | None = None,
         audit: AuditLog | None = None,
         notify: Sequence[str] = (),
         site: str = "",
@@ -126,7 +130,7 @@ class CountermandPlugin(SimplePlugin):
         cipher: Cipher | None = None,
         checkpointer: BaseCheckpointSaver[Any] | None = None,
     ) -> None:
-        self.pipeline = Pipeline(listener=progress_listener(feed) if feed else None)
+        self.pipeline = AttemptPipeline(listener=progress_listener(feed) if feed else None)
         served = Toolset(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
@@ -137,11 +141,13 @@ class CountermandPlugin(SimplePlugin):
         audit_writers = [AuditWriter(audit)] if audit else []
         self._audit_writers = audit_writers
         notifiers = [Notifier(notify, site)] if notify else []
-        self._watch = BlockedLoopWatch()
+        self._watchdog = BlockedLoopWatchdog()
         tracers = langsmith_tracers()
-        records: list[Records] = []
+        records: list[SagaRecordStore] = []
         if audit:
-            records.append(Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks))
+            records.append(
+                SagaRecordStore(lambda: audit.engine, audit.trusted_keys, audit.record_retention, audit.watermarks)
+            )
 
         super().__init__(
             "countermand.CountermandPlugin",
@@ -153,7 +159,7 @@ class CountermandPlugin(SimplePlugin):
                 GraphTurn,
                 SessionTurn,
                 ChatSession,
-                Swarm,
+                BatchWorkflow,
                 StoredData,
                 UndoSaga,
                 RevocationJob,
@@ -193,9 +199,9 @@ class CountermandPlugin(SimplePlugin):
             ],
             interceptors=[
                 ToolsetInterceptor(served),
-                InitialState(),
-                EmptyRequests(),
-                self._watch,
+                PlannedSagaStartInterceptor(),
+                EmptySignalAndUpdateFilter(),
+                self._watchdog,
                 # These three kinds are interceptors so that code which has only a client or a workflow can find them.
                 *records,
                 *audit_writers,
@@ -258,7 +264,7 @@ class CountermandPlugin(SimplePlugin):
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 mark_as_shut_down(worker)
                 raise
-            stack.enter_context(self._watch.watching())
+            stack.enter_context(self._watchdog.watching())
             await stack.enter_async_context(self.graphs.hosting(worker.client))
             await super().run_worker(worker, next)
 

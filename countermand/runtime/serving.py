@@ -12,16 +12,16 @@ from temporalio.client import Client
 from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor
 
-from countermand.agents.calls.engine import ToolActivities
-from countermand.agents.models.files import model_grants_in
+from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
+from countermand.agents.models.allowed_files import model_grants_in
 from countermand.agents.models.prices import load_prices
-from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.connection import Connection, ConnectionOptions, SharedRate
+from countermand.cache.connection import ConnectionOptions, RedisConnection, RedisRateLimiter
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.audit_log import open_audit_log, open_checkpoints
 from countermand.runtime.client import connect
+from countermand.runtime.databases import open_audit_log, open_checkpoints
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.key_rotation import renew_old_locks
 from countermand.runtime.plugin import CountermandPlugin
@@ -30,8 +30,8 @@ from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import ReserveSlot
-from countermand.saga.recovery.drain import check_drained
-from countermand.saga.recovery.restore import check_not_restored
+from countermand.saga.recovery.backup_restore import check_not_restored
+from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
@@ -64,7 +64,7 @@ async def serving(
 
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
         cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
-        redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
+        redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
         audit = await asyncio.to_thread(open_audit_log, settings)
         stack.push_async_callback(asyncio.to_thread, audit.close)
 
@@ -81,10 +81,12 @@ async def serving(
         if settings.model_rate is not None or settings.provider_rates:
             # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
             # miss, but a timeout here would let a call bypass the limit that all processes share.
-            patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
+            patient = await stack.enter_async_context(
+                RedisConnection(endpoints.redis_url, ConnectionOptions(budget=0.5))
+            )
             rate_limits = _provider_rate_limits(patient, settings)
             if settings.model_rate is not None:
-                model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
+                model_rate = RedisRateLimiter(patient, f"{settings.task_queue}:models", settings.model_rate)
 
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
@@ -94,7 +96,7 @@ async def serving(
         plugin = CountermandPlugin(
             tools,
             cache=cache,
-            feed=Feed(redis),
+            feed=SessionFeed(redis),
             audit=audit,
             notify=settings.notify_urls.get_secret_value().split(),
             site=settings.web_url,
@@ -136,14 +138,14 @@ def _add_activities(plugin: CountermandPlugin, activities: ToolActivities) -> No
     activities.pipeline = plugin.pipeline
 
 
-def _provider_rate_limits(redis: Connection, settings: Settings) -> dict[str, ReserveSlot]:
+def _provider_rate_limits(redis: RedisConnection, settings: Settings) -> dict[str, ReserveSlot]:
     return {
-        provider: partial(SharedRate(redis, f"{settings.task_queue}:providers", per_second).reserve, provider)
+        provider: partial(RedisRateLimiter(redis, f"{settings.task_queue}:providers", per_second).reserve, provider)
         for provider, per_second in rates_in(settings.provider_rates).items()
     }
 
 
-async def _keep_deleting_idle(checkpoints: SqlSaver, retention: timedelta) -> None:
+async def _keep_deleting_idle(checkpoints: SqlCheckpointer, retention: timedelta) -> None:
     """Periodically delete the conversations that have been idle for longer than ``retention``, until cancelled."""
     while True:
         try:

@@ -3,7 +3,7 @@
 Temporal limits concurrency for each queue. So work that must not wait for other work has its own queue:
 
 - the task queue itself, for chats and for the sagas of applications;
-- one for swarms, so that a batch of thousands of lines does not delay a chat;
+- one for batches, so that a batch of thousands of lines does not delay a chat;
 - one for the runs of each served graph, which only the processes that have this graph serve.
 """
 
@@ -20,10 +20,10 @@ from temporalio.worker import (
     WorkerDeploymentConfig,
 )
 
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import queue_of_runs
-from countermand.agents.swarm.client import queue_of_swarms
-from countermand.runtime.deployment import deployment_of
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
@@ -33,11 +33,11 @@ from countermand.telemetry.langsmith import langsmith_tracers
 ACTIVITIES = 1000
 """Concurrent activities for a queue. Most only wait for a model, and an undo must not wait behind them."""
 
-SWARM_WORKFLOW_TASKS = 4
-"""Concurrent workflow tasks for swarms. The rest waits in the swarms' queue, where it does not delay chats."""
+BATCH_WORKFLOW_TASKS = 4
+"""Concurrent workflow tasks for batches. The rest waits in the batches' queue, where it does not delay chats."""
 
-SWARM_TAKEOVER = timedelta(seconds=5)
-"""The sticky queue timeout of swarm workers. They are busy: at one second, a fifth of their tasks would be replayed."""
+BATCH_TAKEOVER = timedelta(seconds=5)
+"""The sticky queue timeout of batch workers. They are busy: at one second, a fifth of their tasks would be replayed."""
 
 SHORT_DRAIN = timedelta(seconds=3)
 """How long running activities may take at shutdown, when a person or a test waits for the worker to stop."""
@@ -52,20 +52,20 @@ async def run_workers(
     build_id: str | None = None,
     drain: timedelta = SHORT_DRAIN,
 ) -> AsyncGenerator[None]:
-    """Run the workers for chats and for swarms.
+    """Run the workers for chats and for batches.
 
-    With separate queues, a swarm can't starve a chat.
+    With separate queues, a batch can't starve a chat.
 
     Args:
         client: Connected with ``CountermandPlugin``.
         task_queue: The queue of chats; the names of the others are derived from it.
-        queues: Which queues to serve. A separate process for swarms leaves more processor time to chats. With
+        queues: Which queues to serve. A separate process for batches leaves more processor time to chats. With
             None, this serves no queue, and only provides for the graphs that are added to the plugin.
         build_id: The version of the code and its toolsets; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
-    swarms = queue_of_swarms(task_queue)
+    batches = queue_of_batches(task_queue)
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
 
     workers: list[Worker] = []
@@ -73,15 +73,15 @@ async def run_workers(
     if queues in {"all", "chats"}:
         workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES))
         turn_queues.append(task_queue)
-    if queues in {"all", "swarms"}:
-        swarm_worker = worker_for(
-            task_queue=swarms,
+    if queues in {"all", "batches"}:
+        batch_worker = worker_for(
+            task_queue=batches,
             activities=ACTIVITIES,
-            workflow_tasks=SWARM_WORKFLOW_TASKS,
-            takeover_after=SWARM_TAKEOVER,
+            workflow_tasks=BATCH_WORKFLOW_TASKS,
+            takeover_after=BATCH_TAKEOVER,
         )
-        workers.append(swarm_worker)
-        turn_queues.append(swarms)
+        workers.append(batch_worker)
+        turn_queues.append(batches)
     if graph := tools_of(client).graph_name:
         # The loaded tools name a graph of their own, as the demo's do. Every worker with these tools serves that graph.
         run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]

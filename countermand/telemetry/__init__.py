@@ -1,4 +1,7 @@
-"""Traces and metrics. The public API is ``TracingPlugin``, for your own Temporal clients and workers."""
+"""Traces and metrics. The public API is ``TracingPlugin``, for your own Temporal clients and workers.
+
+May import ``settings`` and the layers below it.
+"""
 
 from countermand._imports import exports
 

@@ -28,7 +28,7 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.turn_io import TurnInput
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 
 _PARENT = "langsmith-parent"
@@ -37,10 +37,10 @@ _PARENT = "langsmith-parent"
 
 def langsmith_tracers() -> list[Interceptor]:
     """The interceptor that traces turns, if ``LANGSMITH_TRACING`` is set. Creating it contacts LangSmith."""
-    return [LangSmithTurns()] if tracing_is_enabled() else []
+    return [LangSmithInterceptor()] if tracing_is_enabled() else []
 
 
-class LangSmithTurns(Interceptor):
+class LangSmithInterceptor(Interceptor):
     """Traces each turn in LangSmith."""
 
     def __init__(self) -> None:
@@ -49,19 +49,19 @@ class LangSmithTurns(Interceptor):
 
     @override
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _Calls(next)
+        return _ActivityTraceInbound(next)
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        return _Turn
+        return _TurnTraceInbound
 
 
-class _Turn(WorkflowInboundInterceptor):
+class _TurnTraceInbound(WorkflowInboundInterceptor):
     """Posts a turn as the root of its trace, and passes that root on to the turn's activities."""
 
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
-        self._activities = _WithHeaders(outbound)
+        self._activities = _TraceHeadersOutbound(outbound)
         super().init(self._activities)
 
     @override
@@ -97,7 +97,7 @@ class _Turn(WorkflowInboundInterceptor):
         return result
 
 
-class _WithHeaders(WorkflowOutboundInterceptor):
+class _TraceHeadersOutbound(WorkflowOutboundInterceptor):
     """Adds its ``headers`` to every activity that the workflow starts."""
 
     headers: Mapping[str, Payload] = {}
@@ -108,7 +108,7 @@ class _WithHeaders(WorkflowOutboundInterceptor):
         return super().start_activity(input)
 
 
-class _Calls(ActivityInboundInterceptor):
+class _ActivityTraceInbound(ActivityInboundInterceptor):
     """Runs a turn's activities within its trace, and traces steps and undos. LangChain traces model calls itself."""
 
     @override

@@ -37,7 +37,7 @@ def silent_runtime() -> Runtime:
 
 @cache
 def _first_runtime() -> tuple[Runtime, int]:
-    """Create the shared runtime once, and note the process's id. A forked child inherits both."""
+    """Create the shared runtime once, and record the process's id. A forked child inherits both."""
     return create_runtime(), os.getpid()
 
 

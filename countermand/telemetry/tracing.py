@@ -29,25 +29,25 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.agents.calls.task import agent_in
-from countermand.agents.chat.session_state import TurnTicket
-from countermand.agents.chat.session_turn import message_id_of
-from countermand.agents.chat.turn import RunInput
-from countermand.agents.chat.turn_messages import TurnInput, TurnResult
-from countermand.agents.graphs.model_calls import answer_in, model_in
-from countermand.agents.models.answers import finish_of
+from countermand.agents.chat.session_state import AcceptedTurn
+from countermand.agents.chat.turn_io import TurnInput, TurnResult
+from countermand.agents.chat.workflows.graph_turn import GraphRunInput
+from countermand.agents.chat.workflows.session_turn import message_id_of
+from countermand.agents.langgraph.calls.task_context import agent_in
+from countermand.agents.langgraph.tracking.model_calls import model_in, response_message
+from countermand.agents.models.finish_reasons import finish_of
 from countermand.agents.models.names import reports_finish_reason
-from countermand.saga.driven.messages import Ended, OpenTransaction
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import bound
 from countermand.saga.pipeline.spans import context_of, mark_failed, mark_saga_state, tracer
+from countermand.saga.workflows.messages import ApplicationSagaInput, TransactionResult
 
 _WITHOUT_SPAN = frozenset(
     {
         "ChatSession",
         "SessionTurn",
-        "Swarm",
+        "BatchWorkflow",
         "StoredData",
         "ResidualsWorkflow",
         "LimitsWorkflow",
@@ -66,47 +66,50 @@ class TracingPlugin(SimplePlugin):
     """
 
     def __init__(self) -> None:
-        super().__init__("countermand.TracingPlugin", interceptors=[OpenTelemetryInterceptor(), _Spans()])
+        super().__init__("countermand.TracingPlugin", interceptors=[OpenTelemetryInterceptor(), _SpanInterceptor()])
 
 
-class _Spans(Interceptor):
+class _SpanInterceptor(Interceptor):
     """Adds the spans. It runs inside Temporal's OpenTelemetry interceptor, which propagates the current span."""
 
     @override
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _Calls(next)
+        return _ModelSpanInbound(next)
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        return _Sagas
+        return _SagaSpanInbound
 
 
-class _Calls(ActivityInboundInterceptor):
+class _ModelSpanInbound(ActivityInboundInterceptor):
     """Traces the model calls of a served graph."""
 
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
         request = input.args[0] if input.args else None
-        if isinstance(request, RunInput):
-            # This activity runs a graph. Its model calls are no activities, so a LangChain callback traces them.
-            with closing(_ModelCalls()) as spans, bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])):
+        if isinstance(request, GraphRunInput):
+            # This activity runs a graph. Its model calls are not activities, so a LangChain callback traces them.
+            with (
+                closing(_ModelSpanCallbacks()) as spans,
+                bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])),
+            ):
                 return await super().execute_activity(input)
 
         return await super().execute_activity(input)
 
 
-class _OpenCall(NamedTuple):
+class _OpenModelSpan(NamedTuple):
     """A model call that has not ended yet."""
 
     span: Span
     model: str
 
 
-_UNKNOWN_CALL = _OpenCall(trace.INVALID_SPAN, "")
-"""Stands for a call whose start was not seen, as that of a model that is no chat model. Its span records nothing."""
+_UNKNOWN_CALL = _OpenModelSpan(trace.INVALID_SPAN, "")
+"""Stands for a call whose start was not seen, such as a call to a non-chat model. Its span records nothing."""
 
 
-class _ModelCalls(BaseCallbackHandler):
+class _ModelSpanCallbacks(BaseCallbackHandler):
     """The spans of one run's model calls."""
 
     # LangChain's options: call this handler directly, not in a thread, and not for nodes and other chains.
@@ -114,9 +117,9 @@ class _ModelCalls(BaseCallbackHandler):
     ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self) -> None:
-        # A served graph runs on another event loop, without the context of its activity. So the parent is noted now.
+        # A served graph runs on another event loop, without the context of its activity. So the parent is saved now.
         self._turn = context.get_current()
-        self._open: dict[UUID, _OpenCall] = {}
+        self._open: dict[UUID, _OpenModelSpan] = {}
 
     @override
     def on_chat_model_start(
@@ -127,17 +130,17 @@ class _ModelCalls(BaseCallbackHandler):
         if agent := agent_in(metadata or {}):
             attributes["gen_ai.agent.name"] = agent
         span = tracer.start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
-        self._open[run_id] = _OpenCall(span, model)
+        self._open[run_id] = _OpenModelSpan(span, model)
 
     @override
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
         span, model = self._open.pop(run_id, _UNKNOWN_CALL)
-        if answer := answer_in(response):
-            # If the provider always gives a finish reason, an answer without one has broken off.
-            expected = reports_finish_reason(model, streamed=isinstance(answer, AIMessageChunk))
-            finish = finish_of(answer, reason_expected=expected)
-            span.set_attribute("gen_ai.response.finish_reasons", [finish.value])
-            if usage := answer.usage_metadata:
+        if message := response_message(response):
+            # If the provider always gives a finish reason, a response without one was cut off.
+            expected = reports_finish_reason(model, streamed=isinstance(message, AIMessageChunk))
+            finish_reason = finish_of(message, reason_expected=expected)
+            span.set_attribute("gen_ai.response.finish_reasons", [finish_reason.value])
+            if usage := message.usage_metadata:
                 span.set_attribute("gen_ai.usage.input_tokens", usage["input_tokens"])
                 span.set_attribute("gen_ai.usage.output_tokens", usage["output_tokens"])
         span.end()
@@ -154,7 +157,7 @@ class _ModelCalls(BaseCallbackHandler):
             call.span.end()
 
 
-class _Sagas(WorkflowInboundInterceptor):
+class _SagaSpanInbound(WorkflowInboundInterceptor):
     """A span for each saga. A turn belongs to the trace in which its message was sent."""
 
     def __init__(self, inner: WorkflowInboundInterceptor) -> None:
@@ -166,7 +169,7 @@ class _Sagas(WorkflowInboundInterceptor):
 
     @override
     def init(self, outbound: WorkflowOutboundInterceptor) -> None:
-        super().init(_Turns(outbound, self._senders))
+        super().init(_TurnSpanOutbound(outbound, self._senders))
 
     @override
     async def handle_update_handler(self, input: HandleUpdateInput) -> Any:
@@ -175,7 +178,7 @@ class _Sagas(WorkflowInboundInterceptor):
             with _attached(self._saga):
                 return await super().handle_update_handler(input)
         accepted = await super().handle_update_handler(input)
-        if isinstance(accepted, TurnTicket):
+        if isinstance(accepted, AcceptedTurn):
             # A session has accepted a message. If the message is a repeat, the first sender keeps the turn.
             child_id = message_id_of(workflow.info().workflow_id, accepted.turn)
             self._senders.setdefault(child_id, context.get_current())
@@ -196,19 +199,19 @@ class _Sagas(WorkflowInboundInterceptor):
             attributes["gen_ai.conversation.id"] = start.session or ""
 
         # A run's requests are sent from another thread, which does not have its trace context.
-        parent = context_of(start.traceparent) if isinstance(start, OpenTransaction) else None
+        parent = context_of(start.traceparent) if isinstance(start, ApplicationSagaInput) else None
         with tracer.start_as_current_span(name, parent, attributes=attributes) as span:
-            self._saga = context.get_current() if isinstance(start, TurnInput | OpenTransaction) else None
+            self._saga = context.get_current() if isinstance(start, TurnInput | ApplicationSagaInput) else None
             result = await super().execute_workflow(input)
             match result:
-                case TurnResult(saga=report) | Ended(report=report) | (SagaReport() as report):
+                case TurnResult(saga=report) | TransactionResult(report=report) | (SagaReport() as report):
                     mark_saga_state(span, report)
                 case _:
                     pass
             return result
 
 
-class _Turns(WorkflowOutboundInterceptor):
+class _TurnSpanOutbound(WorkflowOutboundInterceptor):
     """Starts each turn in the trace of its message."""
 
     def __init__(self, inner: WorkflowOutboundInterceptor, senders: dict[str, Context]) -> None:

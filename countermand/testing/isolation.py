@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 from countermand.application.client import Countermand
 from countermand.saga.audit.keys import KEY_FILE, KEY_VARIABLE, create_development_key
-from countermand.settings import OF_BEHAVIOUR, PREFIX, TEST_FOLDER, Settings
+from countermand.settings import BEHAVIOUR_SETTINGS, PREFIX, TEST_FOLDER, Settings
 from countermand.testing.servers import new_namespace
 
 
@@ -24,7 +24,7 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         sagas: The application. If it is connected, it is closed first.
 
     Raises:
-        EmbeddedError: Temporal's program is not installed.
+        EmbeddedServerError: Temporal's program is not installed.
 
     Example::
 
@@ -47,7 +47,7 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
         # Unlike the constructor, this reads no variables, which may name production's servers. Of the application's
         # settings we keep only those that say how its sagas behave, such as the recovery deadline.
         sagas.settings = Settings.model_construct(
-            **original.model_dump(include={*OF_BEHAVIOUR}),
+            **original.model_dump(include={*BEHAVIOUR_SETTINGS}),
             temporal_host=host,
             test_server=True,
             namespace=namespace,

@@ -61,7 +61,7 @@ def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
 @pytest.fixture
 def _offline_models() -> Generator[None]:
     """Block requests to real models unless the variable allows them, and allow scripts in any folder."""
-    from countermand.agents.models.files import MODEL_FOLDER
+    from countermand.agents.models.allowed_files import MODEL_FOLDER
     from countermand.agents.models.names import ALLOW_REQUESTS
 
     with pytest.MonkeyPatch.context() as variables:
@@ -98,7 +98,7 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
 
 def _applications_imported_by(test_module: ModuleType) -> "set[Countermand]":
     """Find the ``Countermand`` objects and the wrapped graphs in a test's module, and in the modules it imports."""
-    from countermand.agents.graphs.wrap import wrapping_of
+    from countermand.agents.langgraph.wrap import wrapping_of
     from countermand.application.client import Countermand
 
     values: list[object] = list(vars(test_module).values())

@@ -25,54 +25,54 @@ _UNEXPECTED = "something unexpected has happened"
 _GENERIC_PREFIX = re.compile(r"error|fail|exception|could ?n|unable", re.IGNORECASE)
 
 
-class SeenResult(NamedTuple):
+class ObservedResult(NamedTuple):
     """What a tool has returned for some arguments."""
 
     result: object
     args: Mapping[str, object]
 
 
-class _Condition(NamedTuple):
+class _ResultPredicate(NamedTuple):
     """A test of a ``result``, as Python's source and as a function."""
 
     source: str
     test: Callable[[Any], object]
 
 
-def success_function(success: SeenResult, failures: Sequence[SeenResult]) -> str | None:
+def success_function(success: ObservedResult, failures: Sequence[ObservedResult]) -> str | None:
     """Write a function that is true for a success and false for these failures; None if none of ours is."""
-    for condition in _conditions_of(success):
-        if not any(matches(condition.test, failure.result) for failure in failures):
-            return f"lambda result: {condition.source}"
+    for predicate in _predicates_of(success):
+        if not any(matches(predicate.test, failure.result) for failure in failures):
+            return f"lambda result: {predicate.source}"
     return None
 
 
-def _conditions_of(success: SeenResult) -> Iterator[_Condition]:
-    """Yield conditions that a successful result meets, the most telling first."""
+def _predicates_of(success: ObservedResult) -> Iterator[_ResultPredicate]:
+    """Yield predicates that a successful result satisfies, the most specific first."""
     result = success.result
     if isinstance(result, dict):
-        yield from _conditions_of_fields(cast("dict[object, object]", result))
+        yield from _predicates_of_fields(cast("dict[object, object]", result))
     content = content_of(cast("object", result))
     if isinstance(content, str):
-        yield from _conditions_of_text(success, _phrases_in(content, success.args))
+        yield from _predicates_of_text(success, _phrases_in(content, success.args))
     if result:
-        yield _Condition("bool(result)", bool)
+        yield _ResultPredicate("bool(result)", bool)
         kind = type(cast("object", result))
-        yield _Condition(f"isinstance(result, {kind.__name__})", lambda other: isinstance(other, kind))
+        yield _ResultPredicate(f"isinstance(result, {kind.__name__})", lambda other: isinstance(other, kind))
 
 
-def _conditions_of_fields(fields: Mapping[object, object]) -> Iterator[_Condition]:
+def _predicates_of_fields(fields: Mapping[object, object]) -> Iterator[_ResultPredicate]:
     for name, value in fields.items():
         if value is True or (name == "status" and isinstance(value, str)):
             comparison = "is True" if value is True else f"== {_quoted(value)}"
             source = f"result[{_quoted(name)}] {comparison}"
-            yield _Condition(source, lambda other, name=name, value=value: other[name] == value)
+            yield _ResultPredicate(source, lambda other, name=name, value=value: other[name] == value)
     for name in fields:
         source = f"{_quoted(name)} in result.keys()"
-        yield _Condition(source, lambda other, name=name: name in other.keys())  # noqa: SIM118 - a text must not match
+        yield _ResultPredicate(source, lambda other, name=name: name in other.keys())  # noqa: SIM118 - a text must not match
 
 
-def _conditions_of_text(success: SeenResult, phrases: Sequence[str]) -> Iterator[_Condition]:
+def _predicates_of_text(success: ObservedResult, phrases: Sequence[str]) -> Iterator[_ResultPredicate]:
     text = success.result
     if phrases and isinstance(text, str) and text.startswith(phrases[0]):
         start = phrases[0]
@@ -80,20 +80,22 @@ def _conditions_of_text(success: SeenResult, phrases: Sequence[str]) -> Iterator
         if " " not in start and len(phrases) > 1:
             # One word, such as "Booking", may begin an error too.
             word = phrases[1].split()[0]
-            yield _Condition(f"{source} and {_quoted(word)} in result", lambda it: it.startswith(start) and word in it)
+            yield _ResultPredicate(
+                f"{source} and {_quoted(word)} in result", lambda it: it.startswith(start) and word in it
+            )
         else:
-            yield _Condition(source, lambda other: other.startswith(start))
+            yield _ResultPredicate(source, lambda other: other.startswith(start))
     for phrase in phrases:
-        yield _Condition(f"{_quoted(phrase)} in str(result)", lambda other, phrase=phrase: phrase in str(other))
+        yield _ResultPredicate(f"{_quoted(phrase)} in str(result)", lambda other, phrase=phrase: phrase in str(other))
 
 
-def refusal_function(refusal: SeenResult, success: SeenResult) -> str | None:
+def refusal_function(refusal: ObservedResult, success: ObservedResult) -> str | None:
     """Write a function that matches the reason of a refusal, and no other error; None if the result gives no reason."""
     phrases = [phrase for text in _texts_in(refusal.result) for phrase in _phrases_in(_reason_in(text), refusal.args)]
-    telling = [phrase for phrase in phrases if phrase in str(refusal.result) and phrase not in str(success.result)]
-    if not telling:
+    distinctive = [phrase for phrase in phrases if phrase in str(refusal.result) and phrase not in str(success.result)]
+    if not distinctive:
         return None
-    return f"lambda result: {_quoted(max(telling, key=len))} in str(result)"
+    return f"lambda result: {_quoted(max(distinctive, key=len))} in str(result)"
 
 
 def with_unexpected_error(refusal: object) -> object:

@@ -25,11 +25,11 @@ from temporalio.runtime import Runtime
 from temporalio.testing import WorkflowEnvironment
 
 from countermand._imports import install_command
-from countermand.runtime.embedded.endpoints import EmbeddedError
+from countermand.runtime.embedded.endpoints import EmbeddedServerError
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
@@ -54,7 +54,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
         plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_APP`` names.
 
     Raises:
-        EmbeddedError: The server's program is not installed.
+        EmbeddedServerError: The server's program is not installed.
     """
     plugin = plugin or CountermandPlugin(load_tools(Settings().app))
     async with await _start_local([plugin]) as env:
@@ -110,11 +110,11 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
         plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_APP`` names.
 
     Raises:
-        EmbeddedError: The server's program is not installed.
+        EmbeddedServerError: The server's program is not installed.
     """
     installed = Path(sys.executable).parent / "temporal-test-server"
     if not installed.exists():
-        raise EmbeddedError(f"temporal-test-server is not installed: {install_command('embedded')}")
+        raise EmbeddedServerError(f"temporal-test-server is not installed: {install_command('embedded')}")
     with _in_servers_group(installed) as program:
         env = await WorkflowEnvironment.start_time_skipping(
             test_server_existing_path=program,

@@ -16,21 +16,26 @@ from enum import StrEnum
 
 from typing_extensions import override
 
-from countermand.agents.calls.recorder import Recorder
+from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
+from countermand.saga.model.default_timeouts import PROBE_LAG
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.retries import PROBE_LAG
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Frozen, StepContext
-from countermand.testing.answers import NotRecorded
-from countermand.testing.faults import Write
-from countermand.testing.result_patterns import SeenResult, refusal_function, success_function, with_unexpected_error
-from countermand.tools.adapters.saga_tool import Definition, Invocation, check_result, content_of
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.testing.fault_injection import ObservedWrite
+from countermand.testing.recorded_responses import CallNotRecorded
+from countermand.testing.result_patterns import (
+    ObservedResult,
+    refusal_function,
+    success_function,
+    with_unexpected_error,
+)
+from countermand.tools.adapters.saga_tool import SagaToolDefinition, ToolInvocation, check_result, content_of
 from countermand.tools.results import is_sentence
 
 
 class FaultOutcome(StrEnum):
-    """How a run ends that meets a transient fault once.
+    """How a run ends after a single transient fault.
 
     Attributes:
         COMPLETES: It commits, with the call's effect once.
@@ -43,13 +48,13 @@ class FaultOutcome(StrEnum):
     NEEDS_PERSON = "needs a person"
 
 
-class ToolReview(Frozen):
+class ToolReview(FrozenModel):
     """What a tool's declaration means for a run, and what to add to it.
 
     Attributes:
         tool: The tool's name.
         rejected_request: The outcome of a refused connection, HTTP 429 or HTTP 503.
-        lost_answer: That of a call which takes effect, and whose answer does not arrive.
+        lost_answer: That of a call which takes effect, and whose response does not arrive.
         lost_request: That of a call which times out without an effect.
         additions: Lines of Python for its decorator, and comments.
     """
@@ -63,28 +68,28 @@ class ToolReview(Frozen):
 
 @dataclass(frozen=True)
 class ObservedAttempt:
-    """What the code of a declared tool has returned, or else the ``error`` that it has raised."""
+    """What the code of a declared tool returned, or the ``error`` that it raised."""
 
-    definition: Definition
-    seen: SeenResult
+    definition: SagaToolDefinition
+    seen: ObservedResult
     error: Exception | None = None
 
     @property
-    def meaning(self) -> ToolError | None:
-        """What the declaration makes of the attempt; None for a success."""
+    def classification(self) -> ToolError | None:
+        """How the declaration classifies the attempt; None for a success."""
         declared = self.definition.declared
         if self.error is not None:
             return declared.error_rules().judge(self.error)
         try:
             check_result(self.seen.result, self.seen.args, self.definition.results, declared)
-        except ToolError as meaning:
-            return meaning
+        except ToolError as classification:
+            return classification
         except Exception as error:  # noqa: BLE001 - a function in ``refusals`` does not fit the result
             return ToolError(str(error))
         return None
 
 
-class AttemptObserver(Recorder):
+class AttemptObserver(RunRecorder):
     """Keeps the last attempt at each step of a run, by the step's key."""
 
     def __init__(self) -> None:
@@ -93,16 +98,16 @@ class AttemptObserver(Recorder):
 
     @override
     @contextmanager
-    def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+    def attempt(self, invocation: ToolInvocation, step: StepContext | None) -> Generator[list[object]]:
         definition = invocation.tool.definition
         key = step.step_key if step else ""
         returned: list[object] = []
         try:
             yield returned
         except Exception as error:
-            self.observed[key] = ObservedAttempt(definition, SeenResult(None, invocation.chosen), error)
+            self.observed[key] = ObservedAttempt(definition, ObservedResult(None, invocation.chosen), error)
             raise
-        self.observed[key] = ObservedAttempt(definition, SeenResult(returned[0], invocation.chosen))
+        self.observed[key] = ObservedAttempt(definition, ObservedResult(returned[0], invocation.chosen))
 
 
 @dataclass
@@ -117,26 +122,26 @@ class ToolReviewer:
         needs_checkpointer: Whether it has asked for an approval, and its graph has no checkpointer for that.
     """
 
-    first: Write
+    first: ObservedWrite
     success: ObservedAttempt | None
     failures: list[ObservedAttempt] = field(default_factory=list[ObservedAttempt])
     needs_sets: bool = False
     needs_checkpointer: bool = False
 
-    def note(self, write: Write, attempt: ObservedAttempt) -> str:
-        """Note an attempt that may have failed. Returns how the declaration misjudges it, if that can be repaired."""
+    def record_attempt(self, write: ObservedWrite, attempt: ObservedAttempt) -> str:
+        """Record an attempt that may have failed. Returns how the declaration misjudges it, if that can be repaired."""
         has_no_effect = bool(self.first.changed) and not write.changed
-        if self.success is None or not has_no_effect or isinstance(attempt.error, NotRecorded):
+        if self.success is None or not has_no_effect or isinstance(attempt.error, CallNotRecorded):
             return ""
-        meaning = attempt.meaning
-        looks_like_success = meaning is None and success_function(self.success.seen, [attempt.seen]) is None
-        if looks_like_success or isinstance(meaning, StillPending):
+        classification = attempt.classification
+        looks_like_success = classification is None and success_function(self.success.seen, [attempt.seen]) is None
+        if looks_like_success or isinstance(classification, StillPending):
             return ""
 
         self.failures.append(attempt)
-        if meaning is None:
+        if classification is None:
             return "a call without an effect counts as a success"
-        if isinstance(meaning, ToolRefused) or self._refusal_for(attempt) is None:
+        if isinstance(classification, ToolRefused) or self._refusal_for(attempt) is None:
             return ""
         return "a call without an effect counts as unknown"
 
@@ -165,7 +170,7 @@ class ToolReviewer:
         if declared.success is None and may_return_errors and (source := success_function(self.success.seen, returned)):
             yield f"success={source},"
 
-        undeclared = [failure for failure in self.failures if not isinstance(failure.meaning, ToolRefused)]
+        undeclared = [failure for failure in self.failures if not isinstance(failure.classification, ToolRefused)]
         if refusals := [*dict.fromkeys(filter(None, map(self._refusal_for, undeclared)))]:
             yield "# Check in its code that these come only before its write, and add its other refusals."
             yield f"refusals=[{', '.join(refusals)}],"
@@ -179,7 +184,7 @@ class ToolReviewer:
         kind = failure.definition.declared.error_rules().type_to_declare(failure.error)
         return kind.__name__ if kind else None
 
-    def _refuses_any_error(self, returned: Sequence[SeenResult]) -> bool:
+    def _refuses_any_error(self, returned: Sequence[ObservedResult]) -> bool:
         if self.success is None:
             return False
         refusals = self.success.definition.declared.refusals

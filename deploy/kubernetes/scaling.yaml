@@ -18,7 +18,7 @@ spec:
       metadata: &queue
         endpoint: temporal-frontend.temporal:7233
         namespace: production-transactions
-        # For Countermand(name="shop"). Toolsets use agent-saga-queue and agent-saga-queue-swarm.
+        # For Countermand(name="shop"). Toolsets use agent-saga-queue and agent-saga-queue-batch.
         taskQueue: agent-saga-queue-app-shop
         # The first queue's name, with dashes for dots, and the build id of your image: update it with each release.
         workerDeploymentName: agent-saga-queue-app-shop
@@ -26,6 +26,6 @@ spec:
         queueTypes: workflow,activity
         targetQueueSize: "5"
     - type: temporal
-      metadata: {<<: *queue, taskQueue: agent-saga-queue-app-shop-swarm}
+      metadata: {<<: *queue, taskQueue: agent-saga-queue-app-shop-batch}
     - type: temporal
       metadata: {<<: *queue, taskQueue: agent-saga-queue-app-shop-graph-app.agent}

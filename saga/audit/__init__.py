@@ -1,1 +1,4 @@
-"""The audit log: entries, signed receipts, a Merkle log with signed tree heads, and its verification."""
+"""The audit log: entries, signed receipts, a Merkle log with signed tree heads, and its verification.
+
+May import ``notifications``, ``pipeline``, ``storage`` and the layers below them.
+"""

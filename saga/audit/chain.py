@@ -1,10 +1,10 @@
 """The hashes and signatures that make a change to the audit log detectable.
 
-When a saga closes, its *entries* (see ``entries.py``) are appended in three stages:
+When a saga closes, its entries (see ``entries.py``) are appended in three stages:
 
-1. Each entry is hashed. A signed *receipt* lists these digests, so no entry can be edited, dropped or moved unnoticed.
-2. The receipt becomes the next *leaf* of a Merkle tree, so no whole receipt can be either.
-3. The tree's new root is signed, as its *head*. Whoever keeps a copy of a head can later detect a log that was
+1. Each entry is hashed. A signed receipt lists these digests, so no entry can be edited, dropped or moved unnoticed.
+2. The receipt becomes the next leaf of a Merkle tree, so no whole receipt can be either.
+3. The tree's new root is signed, as its head. Whoever keeps a copy of a head can later detect a log that was
    shortened or rewritten, even by someone who has the signing key.
 """
 
@@ -16,8 +16,8 @@ from typing import Literal, Protocol
 import rfc8785
 from pydantic import AwareDatetime, BaseModel, Field
 
-from countermand.saga.audit.entries import Entry
-from countermand.saga.model.types import Frozen
+from countermand.saga.audit.entries import AuditEntry
+from countermand.saga.model.types import FrozenModel
 
 SignatureText = str
 """Base64 of an Ed25519 signature over the canonical JSON of all other fields."""
@@ -37,7 +37,7 @@ EMPTY_ROOT = hashlib.sha256().digest()
 # Turns entries into a receipt: salted, in canonical JSON, hash-chained, signed.
 
 
-class Signer(Protocol):
+class AuditSigner(Protocol):
     """Signs with Ed25519 (RFC 8032). Implement it to sign with a KMS."""
 
     @property
@@ -55,7 +55,7 @@ class Signer(Protocol):
         ...
 
 
-class Signed(Frozen):
+class SignedStatement(FrozenModel):
     """A signed statement. Its type is part of the signed bytes, so a head can't be passed off as a receipt."""
 
     time: AwareDatetime
@@ -67,14 +67,14 @@ class Signed(Frozen):
         return rfc8785.dumps(self.model_dump(mode="json", exclude={"signature"}))
 
 
-class RecordSeal(Frozen):
-    """The digest of a closing (one workflow's write to a saga's record) that a receipt signs; see ``checks.py``."""
+class SagaRecordDigest(FrozenModel):
+    """The digest of a record version, which a receipt signs; see ``receipt_checks.py``."""
 
     execution: str
     digest: str
 
 
-class Receipt(Signed):
+class AuditReceipt(SignedStatement):
     """Signed proof of a saga's entries. ``n`` counts a saga's receipts from 1; later ones are amendments.
 
     ``digests`` holds the SHA-256 of each stored entry. With it a verifier can name the entry that was changed, and
@@ -87,10 +87,10 @@ class Receipt(Signed):
     previous: str | None = Field(description="The hash of the saga's previous receipt.")
     digests: tuple[str, ...]
     head: str
-    record: RecordSeal | None = Field(default=None, exclude_if=lambda seal: seal is None)
+    record: SagaRecordDigest | None = Field(default=None, exclude_if=lambda digest: digest is None)
 
 
-class TreeHead(Signed):
+class TreeHead(SignedStatement):
     """The signed tree head of the Merkle log at one size (RFC 6962, 3.5)."""
 
     type: Literal["countermand.head/1"] = "countermand.head/1"
@@ -98,7 +98,7 @@ class TreeHead(Signed):
     root: str
 
 
-def serialize_entry(entry: Entry, salt: bytes) -> bytes:
+def serialize_entry(entry: AuditEntry, salt: bytes) -> bytes:
     """An entry as the log stores it: salted, in canonical JSON."""
     return rfc8785.dumps(entry.model_dump(mode="json", context=salt))
 
@@ -133,12 +133,12 @@ def sign_receipt(
     digests: Sequence[str],
     *,
     time: AwareDatetime,
-    signer: Signer,
-    record: RecordSeal | None = None,
-) -> Receipt:
+    signer: AuditSigner,
+    record: SagaRecordDigest | None = None,
+) -> AuditReceipt:
     """Sign a receipt for the entries with these digests. ``record`` also signs the write to the saga's record."""
     head = chain_head(saga_id, n, previous, digests)
-    unsigned = Receipt(
+    unsigned = AuditReceipt(
         saga=saga_id,
         n=n,
         previous=previous,
@@ -151,13 +151,13 @@ def sign_receipt(
     return unsigned.model_copy(update={"signature": _signature(unsigned, signer)})
 
 
-def sign_head(size: int, root: bytes, *, time: AwareDatetime, signer: Signer) -> TreeHead:
+def sign_head(size: int, root: bytes, *, time: AwareDatetime, signer: AuditSigner) -> TreeHead:
     """Sign the head of the log at a size."""
     unsigned = TreeHead(size=size, root=root.hex(), time=time, key=signer.key_id)
     return unsigned.model_copy(update={"signature": _signature(unsigned, signer)})
 
 
-def _signature(statement: Signed, signer: Signer) -> SignatureText:
+def _signature(statement: SignedStatement, signer: AuditSigner) -> SignatureText:
     return base64.b64encode(signer.sign(statement.signed_bytes())).decode()
 
 
@@ -227,7 +227,7 @@ def completed_by(index: int, leaf: bytes, lookup: Lookup) -> Iterator[tuple[Node
         yield (level, index), current
 
 
-class Tree:
+class MerkleTree:
     """A tree in memory, stored as its complete subtrees."""
 
     def __init__(self) -> None:

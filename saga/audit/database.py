@@ -31,7 +31,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from countermand.saga.audit.chain import Lookup, Node, TreeHead, inclusion_ranges, nodes_of, range_hash
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, reading
-from countermand.saga.storage.schema import Schema
+from countermand.saga.storage.schema import VersionedSchema
 
 # SQLite numbers rows by itself only if their primary key has exactly the type INTEGER.
 _SERIAL = BigInteger().with_variant(Integer, "sqlite")
@@ -68,7 +68,7 @@ class EntryRow(LogTables):
     body: Mapped[str] = mapped_column(Text)
 
 
-class NodeRow(LogTables):
+class MerkleNodeRow(LogTables):
     """The root of a complete subtree of the Merkle tree (see ``chain.py``)."""
 
     __tablename__ = "audit_nodes"
@@ -78,7 +78,7 @@ class NodeRow(LogTables):
     hash: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-class HeadRow(LogTables):
+class TreeHeadRow(LogTables):
     """The signed tree head at one size."""
 
     __tablename__ = "audit_heads"
@@ -115,11 +115,11 @@ class RecordRow(LogTables):
     decided: Mapped[int] = mapped_column(BigInteger)
 
 
-class ClosingRow(LogTables):
-    """A saga's state as one workflow closed it: a ``SagaLine`` and a ``ClosedSaga``, each in an envelope.
+class RecordVersionRow(LogTables):
+    """A saga's state as one workflow closed it: a ``SagaListItem`` and a ``ClosedSaga``, each in an envelope.
 
     The receipt at ``leaf`` signs its digest. Erasing the row erases ``nonce``, so that the digest reveals nothing.
-    ``indexed`` is an ``Indexed`` in JSON, by which the receipt also signs the rows that the closing adds elsewhere.
+    ``indexed`` is a ``RecordIndexRows`` in JSON, so the receipt also signs this version's rows in other tables.
     """
 
     __tablename__ = "saga_closings"
@@ -134,7 +134,7 @@ class ClosingRow(LogTables):
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-class TermRow(LogTables):
+class SearchTermRow(LogTables):
     """One entry of the search index: a record, and the digest of one of its tools or ids."""
 
     __tablename__ = "saga_terms"
@@ -146,7 +146,7 @@ class TermRow(LogTables):
     started: Mapped[int] = mapped_column(BigInteger)
 
 
-class ClaimRow(LogTables):
+class OncePerClaimRow(LogTables):
     """The step that last claimed a business action (``once_per``). The row is deleted with its saga's record.
 
     ``step`` is the step's number, in an envelope that opens only for this action, saga and execution.
@@ -161,7 +161,7 @@ class ClaimRow(LogTables):
     step: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-class CountRow(LogTables):
+class SagaCountRow(LogTables):
     """The number of records per tenant, start hour (since 1970), state and failed tool, precomputed for overviews."""
 
     __tablename__ = "saga_counts"
@@ -174,7 +174,7 @@ class CountRow(LogTables):
     sagas: Mapped[int]
 
 
-class RotationRow(LogTables):
+class KeyRotationRow(LogTables):
     """The time since which all processes encrypt with a payload key, in an envelope. ``admin rekey`` writes it."""
 
     __tablename__ = "payload_key_rotations"
@@ -204,10 +204,10 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-LOG_SCHEMA = Schema("log", LogTables.metadata, version=1)
-SALT_SCHEMA = Schema("salts", SaltTables.metadata, version=1)
+LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=1)
+SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=1)
 
-SEALED_RECORDS = (ClosingRow.line, ClosingRow.body, ClaimRow.step)
+SEALED_RECORDS = (RecordVersionRow.line, RecordVersionRow.body, OncePerClaimRow.step)
 """The columns of the records whose values are envelopes."""
 
 
@@ -230,7 +230,7 @@ class StoredEntry(NamedTuple):
     body: str
 
 
-class Leaf(NamedTuple):
+class StoredLeaf(NamedTuple):
     """A leaf as stored: its receipt (None if that row is missing), and the rows of its entries."""
 
     number: int
@@ -246,20 +246,20 @@ class LogReader:
 
     def head(self) -> TreeHead | None:
         """The latest signed head; None if the log is empty."""
-        body = self.connection.scalar(select(HeadRow.body).order_by(HeadRow.size.desc()).limit(1))
+        body = self.connection.scalar(select(TreeHeadRow.body).order_by(TreeHeadRow.size.desc()).limit(1))
         return None if body is None else TreeHead.model_validate_json(body)
 
     def heads(self) -> Iterator[tuple[int, str]]:
         """All stored heads as ``(size, body)``, by size."""
-        rows = self.connection.execute(select(HeadRow.size, HeadRow.body).order_by(HeadRow.size))
+        rows = self.connection.execute(select(TreeHeadRow.size, TreeHeadRow.body).order_by(TreeHeadRow.size))
         yield from rows.yield_per(_LEAVES_AT_ONCE)
 
     def nodes(self) -> Iterator[tuple[int, int, bytes]]:
         """All stored nodes as ``(level, index, hash)``."""
-        rows = self.connection.execute(select(NodeRow.level, NodeRow.index, NodeRow.hash))
+        rows = self.connection.execute(select(MerkleNodeRow.level, MerkleNodeRow.index, MerkleNodeRow.hash))
         yield from rows.yield_per(_LEAVES_AT_ONCE)
 
-    def leaves(self) -> Iterator[Leaf]:
+    def leaves(self) -> Iterator[StoredLeaf]:
         """All leaves in order, including those whose receipt is missing."""
         # Page by the receipts, and leave the first and the last page unbounded, so that no stray entry is missed.
         after: int | None = None
@@ -281,13 +281,13 @@ class LogReader:
         Each leaf has a receipt and a head, so the sum of both is still a bound after many of them were deleted.
         """
         receipts = self.connection.scalar(select(func.count()).select_from(ReceiptRow)) or 0
-        heads = self.connection.scalar(select(func.count()).select_from(HeadRow)) or 0
+        heads = self.connection.scalar(select(func.count()).select_from(TreeHeadRow)) or 0
         return receipts + heads
 
-    def leaves_of(self, saga_id: str) -> list[Leaf]:
+    def leaves_of(self, saga_id: str) -> list[StoredLeaf]:
         """The saga's leaves, in the order of its receipts."""
         query = select(ReceiptRow.leaf).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
-        leaves: list[Leaf] = []
+        leaves: list[StoredLeaf] = []
         for number in self.connection.scalars(query).all():
             leaves += self._between(number - 1, number)
         return leaves
@@ -295,7 +295,9 @@ class LogReader:
     def node(self, node: Node) -> bytes | None:
         """A stored node, or None."""
         level, index = node
-        return self.connection.scalar(select(NodeRow.hash).where(NodeRow.level == level, NodeRow.index == index))
+        return self.connection.scalar(
+            select(MerkleNodeRow.hash).where(MerkleNodeRow.level == level, MerkleNodeRow.index == index)
+        )
 
     def inclusion(self, leaf: int, size: int) -> list[bytes]:
         """The inclusion proof of a leaf in the tree of that size, nearest sibling first."""
@@ -303,7 +305,7 @@ class LogReader:
         lookup = fetch_nodes(self.connection, [node for leaves in ranges for node in nodes_of(leaves)])
         return [range_hash(leaves, lookup) for leaves in ranges]
 
-    def _between(self, after: int | None, last: int | None) -> Iterator[Leaf]:
+    def _between(self, after: int | None, last: int | None) -> Iterator[StoredLeaf]:
         """The leaves after ``after`` up to and including ``last``; None means no bound."""
         receipt_query = select(ReceiptRow.leaf, ReceiptRow.saga, ReceiptRow.n, ReceiptRow.content, ReceiptRow.body)
         entry_query = select(EntryRow.leaf, EntryRow.seq, EntryRow.body).order_by(EntryRow.leaf, EntryRow.seq)
@@ -323,7 +325,7 @@ class LogReader:
 
         # In a damaged log, a leaf may have entries without a receipt, or the reverse.
         for number in sorted(receipts.keys() | entries.keys()):
-            yield Leaf(number, receipts.get(number), tuple(entries.get(number, ())))
+            yield StoredLeaf(number, receipts.get(number), tuple(entries.get(number, ())))
 
 
 @contextmanager
@@ -346,10 +348,11 @@ def _nodes_query(count: int) -> Select[int, int, bytes]:
     """Build the query for a number of nodes, with the parameters ``level0``, ``index0``, ``level1`` and so on."""
     # Not `(level, index) IN (...)`: SQLite scans the whole table for it.
     conditions = [
-        and_(NodeRow.level == bindparam(f"level{n}"), NodeRow.index == bindparam(f"index{n}")) for n in range(count)
+        and_(MerkleNodeRow.level == bindparam(f"level{n}"), MerkleNodeRow.index == bindparam(f"index{n}"))
+        for n in range(count)
     ]
     # ``false()`` is for the first append, which asks for no nodes.
-    return select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *conditions))
+    return select(MerkleNodeRow.level, MerkleNodeRow.index, MerkleNodeRow.hash).where(or_(false(), *conditions))
 
 
 def fetch_nodes(connection: Connection, nodes: Iterable[Node]) -> Lookup:

@@ -15,9 +15,9 @@ from pydantic import (
     model_validator,
 )
 
-from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.types import ANONYMOUS, Effect, Frozen, OnBehalfOf, Outcome
-from countermand.saga.model.values import canonical
+from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
+from countermand.saga.model.serialization import canonical
+from countermand.saga.model.types import ANONYMOUS, CallOutcome, EffectKind, FrozenModel, OnBehalfOf
 
 HAS_LOG = "countermand.has_audit_log"
 """Workflows find this name in ``workflow.extern_functions()`` if their worker has an audit log."""
@@ -69,8 +69,8 @@ RuleName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9._:/-]{1,128}$"
 """A rule's name, never free text: free text may quote a user."""
 
 
-class EntryBase(Frozen):
-    """Fields of every entry. ``seq`` counts from 1 within one ``SagaEntries``; ``time`` is workflow time."""
+class EntryBase(FrozenModel):
+    """Fields of every entry. ``seq`` counts from 1 within one ``SagaAuditEntries``; ``time`` is workflow time."""
 
     seq: int = Field(ge=1)
     time: AwareDatetime
@@ -125,7 +125,7 @@ class StepEntry(EntryBase):
     step_no: int = Field(ge=1)
     key: str
     tool: str
-    effect: Effect
+    effect: EffectKind
     args: Salted
 
 
@@ -135,7 +135,7 @@ class OutcomeEntry(EntryBase):
     kind: Literal["outcome"] = "outcome"
     step_no: int = Field(ge=1)
     key: str
-    outcome: Outcome
+    outcome: CallOutcome
     result: Salted | None = None
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
 
@@ -150,7 +150,7 @@ class UndoEntry(EntryBase):
     step_no: int = Field(ge=1)
     undo_no: int = Field(ge=1)
     key: str
-    compensation: Compensation
+    compensation: CompensationStatus
     verified: bool = False
 
 
@@ -212,7 +212,7 @@ class CloseEntry(EntryBase):
     message: Salted | None = None
 
 
-Entry = Annotated[
+AuditEntry = Annotated[
     MessageEntry
     | DecisionEntry
     | VerdictEntry
@@ -229,14 +229,14 @@ Entry = Annotated[
 ]
 
 
-class SagaEntries(Frozen):
+class SagaAuditEntries(FrozenModel):
     """The append activity's input: a saga's entries, in order."""
 
     saga_id: str = Field(min_length=1, max_length=256)
-    entries: tuple[Entry, ...] = Field(min_length=1)
+    entries: tuple[AuditEntry, ...] = Field(min_length=1)
 
     @model_validator(mode="after")
-    def _numbered_from_one(self) -> "SagaEntries":
+    def _numbered_from_one(self) -> "SagaAuditEntries":
         for position, entry in enumerate(self.entries, start=1):
             if entry.seq != position:
                 raise ValueError(f"entries: entry {position} of saga {self.saga_id!r} has seq {entry.seq}")

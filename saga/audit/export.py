@@ -1,18 +1,17 @@
 """Exports the audit log: as receipts with inclusion proofs, or as events for a SIEM.
 
-``chain.py`` explains receipts, leaves and heads. An *inclusion proof* is the hashes that lead from a leaf to the root.
+``chain.py`` explains receipts, leaves and heads.
 """
 
 import json
 from collections.abc import Callable, Iterable, Iterator
 
-from countermand.saga.audit.chain import Tree, TreeHead, inclusion_ranges, leaf_hash, range_hash
-from countermand.saga.audit.checks import read_leaf
-from countermand.saga.audit.database import Leaf, LogReader
+from countermand.saga.audit.chain import MerkleTree, TreeHead, inclusion_ranges, leaf_hash, range_hash
+from countermand.saga.audit.database import LogReader, StoredLeaf
 from countermand.saga.audit.entries import (
     ApprovalEntry,
+    AuditEntry,
     CloseEntry,
-    Entry,
     OutcomeEntry,
     ResidualEntry,
     RestoreEntry,
@@ -20,9 +19,10 @@ from countermand.saga.audit.entries import (
     UndoEntry,
     VerdictEntry,
 )
+from countermand.saga.audit.receipt_checks import read_leaf
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.reports import Compensation, SagaState
-from countermand.saga.model.types import Effect, JsonObject, Outcome
+from countermand.saga.model.reports import CompensationStatus, SagaState
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
 
 Proof = list[bytes]
 
@@ -62,7 +62,7 @@ def export(reader: LogReader) -> Iterator[str]:
     """
     head = _head(reader)
     # Every leaf needs a proof, so build the tree in memory once, and spare a query for each.
-    tree = Tree()
+    tree = MerkleTree()
     for leaf in reader.leaves():
         tree.append(leaf_hash(_body(leaf).encode()))
 
@@ -85,7 +85,7 @@ def prove(reader: LogReader, saga_id: str) -> Iterator[str]:
     return _lines(head, leaves, lambda leaf: reader.inclusion(leaf, head.size))
 
 
-def _lines(head: TreeHead, leaves: Iterable[Leaf], proof: Callable[[int], Proof]) -> Iterator[str]:
+def _lines(head: TreeHead, leaves: Iterable[StoredLeaf], proof: Callable[[int], Proof]) -> Iterator[str]:
     yield json.dumps({"type": "countermand.export/1", "head": head.model_dump(mode="json")})
     for leaf in leaves:
         yield json.dumps(
@@ -105,7 +105,7 @@ def _head(reader: LogReader) -> TreeHead:
     return head
 
 
-def _body(leaf: Leaf) -> str:
+def _body(leaf: StoredLeaf) -> str:
     if leaf.receipt is None:
         raise AuditError(f"the receipt of leaf {leaf.number} is missing from the log: run `countermand audit verify`")
     return leaf.receipt.body
@@ -133,7 +133,7 @@ def export_ocsf(reader: LogReader) -> Iterator[str]:
             yield json.dumps(_event(f"{leaf.number}.{entry.seq}", receipt.saga, entry, tool_by_key))
 
 
-def _event(uid: str, saga_id: str, entry: Entry, tool_by_key: dict[str, str]) -> JsonObject:
+def _event(uid: str, saga_id: str, entry: AuditEntry, tool_by_key: dict[str, str]) -> JsonObject:
     """Convert an entry to an OCSF event."""
     activity = _activity(entry)
     # An actor is "operator:ada", or only a role, such as "janitor".
@@ -165,33 +165,33 @@ def _event(uid: str, saga_id: str, entry: Entry, tool_by_key: dict[str, str]) ->
     }
 
 
-def _activity(entry: Entry) -> int:
+def _activity(entry: AuditEntry) -> int:
     match entry:
         case StepEntry():
-            return _ACTIVITY_READ if entry.effect is Effect.READ else _ACTIVITY_CREATE
+            return _ACTIVITY_READ if entry.effect is EffectKind.READ else _ACTIVITY_CREATE
         case UndoEntry():
             return _ACTIVITY_DELETE
         case _:
             return _ACTIVITY_OTHER
 
 
-def _failed(entry: Entry) -> bool:
+def _failed(entry: AuditEntry) -> bool:
     match entry:
         case VerdictEntry():
             return entry.verdict == "refused"
         case ApprovalEntry():
             return not entry.granted
         case OutcomeEntry():
-            return entry.outcome is not Outcome.DONE
+            return entry.outcome is not CallOutcome.DONE
         case UndoEntry():
-            return entry.compensation is Compensation.FAILED
+            return entry.compensation is CompensationStatus.FAILED
         case CloseEntry():
             return entry.state is not SagaState.COMMITTED
         case _:
             return False
 
 
-def _severity(entry: Entry) -> int:
+def _severity(entry: AuditEntry) -> int:
     """High where an effect remains that should not, or receipts are lost; medium for other failures."""
     if isinstance(entry, ResidualEntry | RestoreEntry):
         return _SEVERITY_HIGH

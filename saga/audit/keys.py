@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import (
 from pydantic import Field, ValidationError
 
 from countermand._files import make_private_folder
-from countermand.saga.audit.chain import Signer
+from countermand.saga.audit.chain import AuditSigner
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 
 KEY_VARIABLE = "COUNTERMAND_AUDIT_KEY"
 KEY_FILE = "audit.key"
@@ -52,7 +52,7 @@ class LocalSigner:
         return self._private.sign(data)
 
 
-class TrustedKey(Frozen):
+class TrustedKey(FrozenModel):
     """A public key and the leaves that it may sign: from ``since`` up to, not including, ``until``."""
 
     id: str
@@ -74,7 +74,7 @@ class TrustedKey(Frozen):
         return self.since <= leaf and (self.until is None or leaf < self.until)
 
 
-class Keyring(Frozen):
+class Keyring(FrozenModel):
     """All public keys that ever signed the log. Verifiers trust it: store it where the log's writers can't write."""
 
     keys: tuple[TrustedKey, ...] = ()
@@ -83,7 +83,7 @@ class Keyring(Frozen):
         """The key with this id, or None."""
         return next((key for key in self.keys if key.id == id_), None)
 
-    def rotated_to(self, signer: Signer, size: int) -> "Keyring":
+    def rotated_to(self, signer: AuditSigner, size: int) -> "Keyring":
         """A keyring in which only ``signer`` may sign from leaf ``size`` on.
 
         Raises:
@@ -102,7 +102,7 @@ class Keyring(Frozen):
         return Keyring(keys=(*retired, _trusted_key_of(signer, since=size)))
 
 
-def _trusted_key_of(signer: Signer, *, since: int) -> TrustedKey:
+def _trusted_key_of(signer: AuditSigner, *, since: int) -> TrustedKey:
     return TrustedKey(id=signer.key_id, public=base64.b64encode(signer.public).decode(), since=since)
 
 
@@ -153,7 +153,7 @@ def create_development_key(folder: Path, size: int = 0) -> LocalSigner:
     return signer
 
 
-def trust(path: Path, signer: Signer, size: int) -> Keyring:
+def trust(path: Path, signer: AuditSigner, size: int) -> Keyring:
     """Update the keyring at ``path`` so that only ``signer`` may sign from leaf ``size`` on."""
     previous = read_keyring(path) if path.exists() else Keyring()
     keyring = previous.rotated_to(signer, size)
@@ -165,7 +165,7 @@ def trust(path: Path, signer: Signer, size: int) -> Keyring:
     return keyring
 
 
-def trusted_keys(path: Path | None, signer: Signer | None) -> Keyring:
+def trusted_keys(path: Path | None, signer: AuditSigner | None) -> Keyring:
     """Return the keyring at ``path``, if there is one, plus this process's signing key if the keyring lacks it.
 
     So a process can read the records that it has signed, even before ``countermand audit trust`` has been run.

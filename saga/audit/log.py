@@ -4,7 +4,7 @@ An append adds a saga's entries, their receipt, the tree's new nodes and a signe
 outside the database, where a later change of the database can't reach it.
 
 All processes append under one lock, which a transaction holds for some fifteen round trips to the database. So a
-process uses *group commit*: the appends that arrive during one of its transactions are all written by the next, with
+process uses group commit: the appends that arrive during one of its transactions are all written by the next, with
 the same number of round trips.
 
 Appends run as Temporal activities, which are retried. So if the log already has these entries for this saga, an append
@@ -29,9 +29,9 @@ from sqlalchemy import Connection, bindparam, delete, func, insert, select
 from sqlalchemy.exc import OperationalError
 
 from countermand.saga.audit.chain import (
+    AuditReceipt,
     Node,
-    Receipt,
-    RecordSeal,
+    SagaRecordDigest,
     TreeHead,
     canonical_json,
     completed_by,
@@ -48,15 +48,15 @@ from countermand.saga.audit.database import (
     LOG_SCHEMA,
     SALT_SCHEMA,
     EntryRow,
-    HeadRow,
-    NodeRow,
+    MerkleNodeRow,
     ReceiptRow,
     SaltRow,
+    TreeHeadRow,
     fetch_nodes,
 )
-from countermand.saga.audit.entries import Entry, SagaEntries
-from countermand.saga.audit.keys import KEYRING_FILE, Keyring, Signer, load_signer, trusted_keys
-from countermand.saga.audit.watermarks import RESTORES, LogId, Watermarks
+from countermand.saga.audit.entries import AuditEntry, SagaAuditEntries
+from countermand.saga.audit.keys import KEYRING_FILE, AuditSigner, Keyring, load_signer, trusted_keys
+from countermand.saga.audit.watermarks import RESTORES, LogId, WatermarkStore
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database, truncate_journal, writing
 
@@ -79,7 +79,7 @@ _RECEIPTS = (
     .where(ReceiptRow.saga.in_(bindparam("sagas", expanding=True)))
     .order_by(ReceiptRow.n)
 )
-_SIZE = select(func.max(HeadRow.size))
+_SIZE = select(func.max(TreeHeadRow.size))
 
 WITNESS_TIMEOUT = 10
 """How long the witness command may run, in seconds."""
@@ -90,7 +90,7 @@ _log = logging.getLogger(__name__)
 # The sagas' salts, stored apart from the log. Deleting a salt makes its saga's digests unprovable for good.
 
 
-class Salts:
+class SaltStore:
     """One random salt per saga, in a database given by path (SQLite) or SQLAlchemy URL.
 
     If a saga is amended after its salt was deleted, it gets a new salt; its earlier digests stay unprovable.
@@ -130,8 +130,8 @@ class WritableRecord(Protocol):
     """A saga's record, which is written in the transaction of its receipt."""
 
     @classmethod
-    def write_all(cls, records: Mapping[int, Self], connection: Connection) -> dict[int, RecordSeal]:
-        """Write the records of different sagas, given by their receipts' leaves. Returns the seals to sign."""
+    def write_all(cls, records: Mapping[int, Self], connection: Connection) -> dict[int, SagaRecordDigest]:
+        """Write the records of different sagas, given by their receipts' leaves. Returns the digests to sign."""
         ...
 
 
@@ -139,9 +139,9 @@ class WritableRecord(Protocol):
 class _PendingAppend:
     """An append that waits for its transaction."""
 
-    entries: SagaEntries
+    entries: SagaAuditEntries
     record: WritableRecord | None
-    receipt: Future[Receipt] = field(default_factory=Future[Receipt])
+    receipt: Future[AuditReceipt] = field(default_factory=Future[AuditReceipt])
 
     @property
     def saga_id(self) -> str:
@@ -156,10 +156,10 @@ class _SaltedEntries(NamedTuple):
     digests: list[str]
 
 
-class _Written(NamedTuple):
+class _GroupCommitResult(NamedTuple):
     """The receipts of a group by their sagas. ``head`` is None if the log had all the entries already."""
 
-    receipts: dict[str, Receipt]
+    receipts: dict[str, AuditReceipt]
     head: TreeHead | None = None
     log_id: LogId | None = None
 
@@ -182,11 +182,11 @@ class AuditLog:
         self,
         where: str | Path,
         *,
-        salts: Salts,
-        signer: Signer,
+        salts: SaltStore,
+        signer: AuditSigner,
         keyring: Path | None = None,
         heads: Path | None = None,
-        watermarks: Watermarks | None = None,
+        watermarks: WatermarkStore | None = None,
         witness: str = "",
         record_retention: timedelta = RECORD_RETENTION,
     ) -> None:
@@ -221,19 +221,19 @@ class AuditLog:
             record_retention: See above.
         """
         signer = load_signer(folder)
-        salt_store = Salts(salts or folder / SALTS_FILE)
+        salt_store = SaltStore(salts or folder / SALTS_FILE)
         return cls(
             database or folder / LOG_FILE,
             salts=salt_store,
             signer=signer,
             keyring=folder / KEYRING_FILE,
             heads=folder / HEADS_FILE,
-            watermarks=Watermarks(folder),
+            watermarks=WatermarkStore(folder),
             witness=witness,
             record_retention=record_retention,
         )
 
-    def append(self, saga_id: str, entries: Sequence[Entry], record: WritableRecord | None = None) -> Receipt:
+    def append(self, saga_id: str, entries: Sequence[AuditEntry], record: WritableRecord | None = None) -> AuditReceipt:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
@@ -241,14 +241,16 @@ class AuditLog:
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
-            LogBehind: The log has gone back in time. An append would fork it, unless it declares the restore.
+            AuditLogRewound: The log has gone back in time. An append would fork it, unless it declares the restore.
             AuditError: The database is unavailable, or a part of the log is missing.
         """
         return self.submit(saga_id, entries, record).result()
 
-    def submit(self, saga_id: str, entries: Sequence[Entry], record: WritableRecord | None = None) -> Future[Receipt]:
+    def submit(
+        self, saga_id: str, entries: Sequence[AuditEntry], record: WritableRecord | None = None
+    ) -> Future[AuditReceipt]:
         """Begin an ``append`` without waiting for it. The future has its receipt once that is durable, or its error."""
-        append = _PendingAppend(SagaEntries(saga_id=saga_id, entries=tuple(entries)), record)
+        append = _PendingAppend(SagaAuditEntries(saga_id=saga_id, entries=tuple(entries)), record)
         self._waiting.append(append)
         # Each task takes at least one waiting append, so none is left over. Most find that an earlier task took theirs.
         self._writer.submit(self._commit_next_group)
@@ -292,7 +294,7 @@ class AuditLog:
             for append in group:
                 append.receipt.set_result(written.receipts[append.saga_id])
 
-    def _write(self, group: Sequence[_PendingAppend]) -> _Written:
+    def _write(self, group: Sequence[_PendingAppend]) -> _GroupCommitResult:
         """Write the entries of a group in one transaction, except those that the log has."""
         saga_ids = [append.saga_id for append in group]
         salts = self._salts.get_or_create(saga_ids)
@@ -308,33 +310,33 @@ class AuditLog:
             for saga_id, content, body in connection.execute(_RECEIPTS, {"sagas": saga_ids}):
                 earlier[saga_id][content] = body
 
-            receipts: dict[str, Receipt] = {}
+            receipts: dict[str, AuditReceipt] = {}
             new: list[_SaltedEntries] = []
             for each in salted:
                 if body := earlier[each.append.saga_id].get(content_hash(each.digests)):
-                    receipts[each.append.saga_id] = Receipt.model_validate_json(body)
+                    receipts[each.append.saga_id] = AuditReceipt.model_validate_json(body)
                 else:
                     new.append(each)
             if not new:
-                return _Written(receipts)
+                return _GroupCommitResult(receipts)
 
             added, head = self._add_receipts(connection, new, earlier)
             # A log is identified by its first leaf, which this very group may have added.
             log_id = self.watermarks.identify(connection) if self.watermarks else None
-            return _Written(receipts | added, head, log_id)
+            return _GroupCommitResult(receipts | added, head, log_id)
 
     def _add_receipts(
         self, connection: Connection, new: Sequence[_SaltedEntries], earlier: Mapping[str, Mapping[str, str]]
-    ) -> tuple[dict[str, Receipt], TreeHead]:
+    ) -> tuple[dict[str, AuditReceipt], TreeHead]:
         """Store entries with their records and receipts as the next leaves. Returns the receipts and the last head."""
         now = datetime.now(UTC)
         first_leaf = connection.scalar(_SIZE) or 0
         by_leaf = dict(enumerate(new, start=first_leaf))
-        # The records are written first, because the receipts sign their seals.
+        # The records are written first, because the receipts sign their digests.
         records = {leaf: each.append.record for leaf, each in by_leaf.items() if each.append.record is not None}
-        seals = next(iter(records.values())).write_all(records, connection) if records else {}
+        record_digests = next(iter(records.values())).write_all(records, connection) if records else {}
 
-        receipts: dict[str, Receipt] = {}
+        receipts: dict[str, AuditReceipt] = {}
         receipt_rows: list[dict[str, object]] = []
         entry_rows: list[Mapping[str, object]] = []
         hashes: list[bytes] = []
@@ -343,7 +345,9 @@ class AuditLog:
             earlier_bodies = [*earlier[saga_id].values()]
             n = len(earlier_bodies) + 1
             previous = sha256(earlier_bodies[-1].encode()) if earlier_bodies else None
-            receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seals.get(leaf))
+            receipt = sign_receipt(
+                saga_id, n, previous, digests, time=now, signer=self._signer, record=record_digests.get(leaf)
+            )
             receipts[saga_id] = receipt
 
             signed = canonical_json(receipt)
@@ -373,9 +377,9 @@ class AuditLog:
             heads.append(sign_head(leaf + 1, range_hash((0, leaf + 1), lookup), time=now, signer=self._signer))
 
         nodes = [{"level": level, "index": index, "hash": value} for (level, index), value in new.items()]
-        connection.execute(insert(NodeRow), nodes)
+        connection.execute(insert(MerkleNodeRow), nodes)
         connection.execute(
-            insert(HeadRow), [{"size": head.size, "body": canonical_json(head).decode()} for head in heads]
+            insert(TreeHeadRow), [{"size": head.size, "body": canonical_json(head).decode()} for head in heads]
         )
         return heads[-1]
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field
 
 if TYPE_CHECKING:
-    from countermand.saga.audit.chain import Signer
+    from countermand.saga.audit.chain import AuditSigner
 
 Signature = Annotated[str, Field(exclude_if=lambda signature: not signature, description="Base64.")]
 """The signature of a decision; empty if its saga requires none."""
@@ -15,7 +15,7 @@ NOT_SIGNED = "the decision is not signed by the user who started the servers: as
 """The start of the error message for a missing or wrong signature. Callers append the command to run."""
 
 
-def sign(content: bytes, signer: "Signer") -> str:
+def sign(content: bytes, signer: "AuditSigner") -> str:
     """The signature of a decision."""
     return base64.b64encode(signer.sign(content)).decode()
 

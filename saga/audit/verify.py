@@ -1,15 +1,15 @@
 """Verifies a log offline, against trusted keys, published heads and the sagas that Temporal lists.
 
-Nothing in the database is believed. The verifier checks each leaf (``checks.py``), and builds the Merkle tree again
-from the receipts. It then compares that tree with three things:
+Nothing in the database is trusted. The verifier checks each leaf (``receipt_checks.py``), and builds the Merkle tree
+again from the receipts. It then compares that tree with three things:
 
 - the log's own signed heads, which reveal a receipt that was changed or deleted;
 - the stored nodes, from which proofs are made;
 - the heads that were published elsewhere. If the log has 100 receipts and a head of size 120 was published, the last 20
   were deleted together with their heads, or a backup was restored.
 
-``chain.py`` explains receipts, leaves and heads. A restore is *declared* by ``countermand admin restore``, which
-appends an entry that says so.
+``chain.py`` explains receipts, leaves and heads. ``countermand admin restore`` declares a restore by appending a
+``RestoreEntry``.
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,32 +17,32 @@ from typing import NamedTuple
 
 from pydantic import ValidationError
 
-from countermand.saga.audit.chain import EMPTY_ROOT, Node, Receipt, Tree, TreeHead, leaf_hash, sha256
-from countermand.saga.audit.checks import (
+from countermand.saga.audit.chain import EMPTY_ROOT, AuditReceipt, MerkleTree, Node, TreeHead, leaf_hash, sha256
+from countermand.saga.audit.database import LogReader, StoredLeaf
+from countermand.saga.audit.entries import CloseEntry, RestoreEntry
+from countermand.saga.audit.keys import Keyring
+from countermand.saga.audit.receipt_checks import (
+    AuditFinding,
+    AuditFindingKind,
     CheckedLeaf,
-    Finding,
-    FindingKind,
-    Verification,
+    VerificationReport,
     check_leaf,
     check_records,
     read_leaf,
     signature_fault,
 )
-from countermand.saga.audit.database import Leaf, LogReader
-from countermand.saga.audit.entries import CloseEntry, RestoreEntry
-from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.watermarks import RESTORES
 from countermand.saga.model.reports import SagaState
 
 
-def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> Verification:
+def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> VerificationReport:
     """Verify a whole log, and the records of closed sagas in its database.
 
     A log that was truncated together with its own heads, or restored from a backup, is a valid shorter log. Only
     published heads reveal it. The gap of a declared restore is a warning.
     """
     published_heads = tuple(published)
-    verifier = _Verifier(reader, keyring)
+    verifier = _LogVerifier(reader, keyring)
     for leaf in reader.leaves():
         verifier.add_leaf(leaf)
     verifier.check_own_heads()
@@ -55,7 +55,7 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
     warnings = list(gaps)
     if not published_heads:
         warnings.append(_without_heads(size))
-    return Verification(
+    return VerificationReport(
         receipts=verifier.receipts,
         size=size,
         root=verifier.tree.root(size).hex(),
@@ -66,21 +66,21 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
     )
 
 
-def reconcile(closed: Mapping[str, frozenset[str]], sagas: Iterable[tuple[str, SagaState]]) -> list[Finding]:
+def reconcile(closed: Mapping[str, frozenset[str]], sagas: Iterable[tuple[str, SagaState]]) -> list[AuditFinding]:
     """Compare the log with the closed sagas that Temporal lists, as saga id and final state.
 
     A saga that is only in the log is not a finding: Temporal deletes histories after their retention.
     """
-    findings: list[Finding] = []
+    findings: list[AuditFinding] = []
     for saga, state in sagas:
         states = closed.get(saga)
         if states is None:
             message = f"the saga is {state} in Temporal and missing from the log"
-            findings.append(Finding(kind=FindingKind.ABSENT_FROM_LOG, message=message, saga=saga))
+            findings.append(AuditFinding(kind=AuditFindingKind.ABSENT_FROM_LOG, message=message, saga=saga))
         elif state.value not in states:
             logged = " then ".join(sorted(states)) or "not closed"
             message = f"the saga is {state} in Temporal, but {logged} in the log"
-            findings.append(Finding(kind=FindingKind.STATE_DIFFERS, message=message, saga=saga))
+            findings.append(AuditFinding(kind=AuditFindingKind.STATE_DIFFERS, message=message, saga=saga))
     return findings
 
 
@@ -97,7 +97,7 @@ class _LastReceipt(NamedTuple):
     hash: str | None = None
 
 
-class _Verifier:
+class _LogVerifier:
     """One pass over a log: ``add_leaf`` for all leaves in order, and then the ``check_`` methods in their order.
 
     Attributes:
@@ -115,21 +115,21 @@ class _Verifier:
         self._keyring = keyring
         self._max_leaves = reader.max_leaves()
         self._last_receipts: dict[str, _LastReceipt] = {}
-        self.tree = Tree()
+        self.tree = MerkleTree()
         self.signed_roots: dict[int, str] = {}
         self.restores: dict[int, RestoreEntry] = {}
         self.receipts = 0
         self.keys: set[str] = set()
         self.closed: dict[str, set[str]] = {}
-        self.findings: list[Finding] = []
+        self.findings: list[AuditFinding] = []
 
-    def add_leaf(self, leaf: Leaf) -> None:
+    def add_leaf(self, leaf: StoredLeaf) -> None:
         """Check a leaf and add it to the tree, after any leaves before it that are missing."""
         if self._is_foreign(leaf):
             saga = leaf.receipt.saga if leaf.receipt else None
             n = leaf.receipt.n if leaf.receipt else None
             message = "the row is not a leaf of this log: it was inserted"
-            self._report(FindingKind.RECEIPT_BROKEN, message, saga=saga, receipt=n, leaf=leaf.number)
+            self._report(AuditFindingKind.RECEIPT_BROKEN, message, saga=saga, receipt=n, leaf=leaf.number)
             return
 
         while self.tree.size < leaf.number:
@@ -145,7 +145,7 @@ class _Verifier:
         self.findings += leaf_findings
         if checked is not None:
             self._check_follows_previous(checked.receipt, leaf.number, sha256(body))
-            self._note_content(checked, leaf.number)
+            self._record_content(checked, leaf.number)
 
     def check_own_heads(self) -> None:
         """Check the log's own heads: there must be one per size, with the root of the leaves up to that size."""
@@ -162,17 +162,17 @@ class _Verifier:
             if not has_mismatch and size <= leaves and not self._matches_tree(head):
                 has_mismatch = True
                 message = "the head does not match the receipts before it: one of them was changed"
-                self._report(FindingKind.HEAD_MISMATCH, message, size=size)
+                self._report(AuditFindingKind.HEAD_MISMATCH, message, size=size)
 
         signed = max(self.signed_roots, default=0)
         if signed > leaves:
             message = f"the log has {leaves} receipts but signed {signed}: the last {signed - leaves} were deleted"
-            self._report(FindingKind.CUT_OFF, message, leaf=leaves)
+            self._report(AuditFindingKind.CUT_OFF, message, leaf=leaves)
 
         missing = [size for size in range(1, leaves + 1) if size not in stored_sizes]
         if missing:
             message = f"{len(missing)} of the {leaves} heads that this log signed are missing, starting with this one"
-            self._report(FindingKind.HEAD_MISSING, message, size=missing[0])
+            self._report(AuditFindingKind.HEAD_MISSING, message, size=missing[0])
 
     def check_stored_nodes(self) -> None:
         """Compare the stored tree nodes, which proofs are computed from, with the receipts."""
@@ -189,9 +189,11 @@ class _Verifier:
             level, index = min(wrong)
             its_first_leaf = index << level
             message = f"{len(wrong)} stored tree nodes do not match the receipts, first: (level, index) {min(wrong)}"
-            self._report(FindingKind.TREE_EDITED, message, leaf=its_first_leaf)
+            self._report(AuditFindingKind.TREE_EDITED, message, leaf=its_first_leaf)
         elif count < self.tree.nodes:
-            self._report(FindingKind.TREE_EDITED, f"{self.tree.nodes - count} nodes are missing from the stored tree")
+            self._report(
+                AuditFindingKind.TREE_EDITED, f"{self.tree.nodes - count} nodes are missing from the stored tree"
+            )
 
     def check_published_heads(self, heads: Iterable[TreeHead]) -> None:
         """Compare the log with published heads. Reports the earliest fork, and the largest head past its end."""
@@ -221,19 +223,19 @@ class _Verifier:
         if forks:
             first = min(forks, key=lambda head: head.size)
             message = f"a different head was published on {first.time:%Y-%m-%d %H:%M}: it forked or was rewritten"
-            self._report(FindingKind.FORK, message, size=first.size)
+            self._report(AuditFindingKind.FORK, message, size=first.size)
         if beyond_end:
             newest = max(beyond_end, key=lambda head: head.size)
             message = (
                 f"the log has {leaves} receipts, but {newest.size} were published on {newest.time:%Y-%m-%d %H:%M}: "
                 f"the last {newest.size - leaves} were deleted, or an older backup was restored"
             )
-            self._report(FindingKind.ROLLED_BACK, message, leaf=leaves)
+            self._report(AuditFindingKind.ROLLED_BACK, message, leaf=leaves)
 
-    def _is_foreign(self, leaf: Leaf) -> bool:
+    def _is_foreign(self, leaf: StoredLeaf) -> bool:
         """Whether a leaf's rows were inserted by someone else: the log can't have had a leaf with that number.
 
-        Taking such a number at its word would report every number before it as a deleted receipt.
+        Trusting such a number would report every number before it as a deleted receipt.
         """
         # A leaf whose receipt was deleted still has its node in the tree. Entries with neither count as inserted.
         has_only_entries = leaf.receipt is None and self._reader.node((0, leaf.number)) is None
@@ -243,9 +245,9 @@ class _Verifier:
         # Use the stored hash in place of the receipt's, so that intact heads and nodes are not reported as well. If
         # that is gone too, any hash serves to keep the later leaves in their places.
         self.tree.append(self._reader.node((0, leaf)) or EMPTY_ROOT)
-        self._report(FindingKind.RECEIPT_MISSING, "the receipt of this leaf is missing: it was deleted", leaf=leaf)
+        self._report(AuditFindingKind.RECEIPT_MISSING, "the receipt of this leaf is missing: it was deleted", leaf=leaf)
 
-    def _check_follows_previous(self, receipt: Receipt, leaf: int, body_hash: str) -> None:
+    def _check_follows_previous(self, receipt: AuditReceipt, leaf: int, body_hash: str) -> None:
         """Check that a receipt has the next number in its saga, and names the hash of that saga's last receipt."""
         last = self._last_receipts.get(receipt.saga, _LastReceipt())
         self._last_receipts[receipt.saga] = _LastReceipt(receipt.n, body_hash)
@@ -253,12 +255,12 @@ class _Verifier:
         expected_n = last.n + 1
         if receipt.n > expected_n:
             message = f"receipts {expected_n} to {receipt.n - 1} of the saga are missing"
-            self._report(FindingKind.RECEIPT_MISSING, message, saga=receipt.saga, receipt=expected_n)
+            self._report(AuditFindingKind.RECEIPT_MISSING, message, saga=receipt.saga, receipt=expected_n)
         elif receipt.n != expected_n or receipt.previous != last.hash:
             message = "the receipt does not follow the saga's previous receipt"
-            self._report(FindingKind.RECEIPT_BROKEN, message, saga=receipt.saga, receipt=receipt.n, leaf=leaf)
+            self._report(AuditFindingKind.RECEIPT_BROKEN, message, saga=receipt.saga, receipt=receipt.n, leaf=leaf)
 
-    def _note_content(self, checked: CheckedLeaf, leaf: int) -> None:
+    def _record_content(self, checked: CheckedLeaf, leaf: int) -> None:
         """Keep what later checks and the result need of a leaf: its key, a declared restore, and its saga's closes."""
         self.keys.add(checked.receipt.key)
 
@@ -276,7 +278,7 @@ class _Verifier:
         except ValidationError:
             head = None
         if head is None or head.size != size:
-            self._report(FindingKind.HEAD_MISMATCH, "the head is unreadable or of another size", size=size)
+            self._report(AuditFindingKind.HEAD_MISMATCH, "the head is unreadable or of another size", size=size)
             return None
 
         # The head of a size is signed together with the last leaf that it covers.
@@ -290,7 +292,7 @@ class _Verifier:
 
     def _report(
         self,
-        kind: FindingKind,
+        kind: AuditFindingKind,
         message: str,
         *,
         saga: str | None = None,
@@ -298,13 +300,13 @@ class _Verifier:
         leaf: int | None = None,
         size: int | None = None,
     ) -> None:
-        self.findings.append(Finding(kind=kind, message=message, saga=saga, receipt=receipt, leaf=leaf, size=size))
+        self.findings.append(AuditFinding(kind=kind, message=message, saga=saga, receipt=receipt, leaf=leaf, size=size))
 
 
 # Declared restores: finds the published heads that cover receipts which were lost in a restore.
 
 
-class SortedHeads(NamedTuple):
+class ClassifiedTreeHeads(NamedTuple):
     """The published heads that a log must still match, and a description of each restore's gap."""
 
     binding: list[TreeHead]
@@ -313,7 +315,7 @@ class SortedHeads(NamedTuple):
 
 def sort_heads(
     published: Iterable[TreeHead], roots: Mapping[int, str], restores: Mapping[int, RestoreEntry]
-) -> SortedHeads:
+) -> ClassifiedTreeHeads:
     """Separate the published heads that the log must match from those that a declared restore explains.
 
     Say that a log of 120 receipts is restored from a backup with 100. The entry that declares this becomes leaf 100.
@@ -343,7 +345,7 @@ def sort_heads(
             binding.append(head)
 
     gaps = [_describe_gap(leaf, restores[leaf], heads) for leaf, heads in lost.items()]
-    return SortedHeads(binding, gaps)
+    return ClassifiedTreeHeads(binding, gaps)
 
 
 def _describe_gap(leaf: int, restore: RestoreEntry, lost: list[TreeHead]) -> str:

@@ -18,16 +18,16 @@ from pydantic import ValidationError
 from sqlalchemy import Connection, bindparam, select
 
 from countermand._files import make_private_folder
-from countermand.saga.audit.chain import Receipt, TreeHead, canonical_json, sha256
-from countermand.saga.audit.database import HeadRow, NodeRow, ReceiptRow
-from countermand.saga.model.errors import LogBehind
+from countermand.saga.audit.chain import AuditReceipt, TreeHead, canonical_json, sha256
+from countermand.saga.audit.database import MerkleNodeRow, ReceiptRow, TreeHeadRow
+from countermand.saga.model.errors import AuditLogRewound
 
 RESTORES = "countermand/restore"
 """The pseudo saga id under which the log stores the entries that declare a restore."""
 
 # Each append runs these, and building a statement takes as long as running it.
-_FIRST_LEAF = select(NodeRow.hash).filter_by(level=0, index=0)
-_HEAD = select(HeadRow.body).filter_by(size=bindparam("size"))
+_FIRST_LEAF = select(MerkleNodeRow.hash).filter_by(level=0, index=0)
+_HEAD = select(TreeHeadRow.body).filter_by(size=bindparam("size"))
 
 _LAST_RESTORE = select(ReceiptRow.body).filter_by(saga=RESTORES).order_by(ReceiptRow.n.desc()).limit(1)
 
@@ -45,7 +45,7 @@ class LogId(NamedTuple):
         return self.address == other.address
 
 
-class Watermarks:
+class WatermarkStore:
     """The watermarks in a state folder: one for each log that its processes have written to."""
 
     def __init__(self, state_folder: Path) -> None:
@@ -72,7 +72,7 @@ class Watermarks:
         new.replace(self._folder / f"{log.first_leaf}.{log.address}.json")
 
     def check(self, connection: Connection) -> None:
-        """Raise ``LogBehind`` if the log lacks its watermark, and no later restore was declared.
+        """Raise ``AuditLogRewound`` if the log lacks its watermark, and no later restore was declared.
 
         Call it first in a transaction. A watermark that is read after the transaction's snapshot was taken could be
         that of a later append.
@@ -91,8 +91,8 @@ class Watermarks:
 
         # The log has lost that head. Only a restore that was declared after the head was signed explains this.
         restore = connection.scalar(_LAST_RESTORE)
-        if restore is None or Receipt.model_validate_json(restore).time < watermark.time:
-            raise LogBehind(watermark.time)
+        if restore is None or AuditReceipt.model_validate_json(restore).time < watermark.time:
+            raise AuditLogRewound(watermark.time)
 
     def _read(self) -> dict[LogId, TreeHead]:
         watermarks: dict[LogId, TreeHead] = {}

@@ -1,8 +1,12 @@
-"""Runs a saga's steps and undoes them. Begin with ``executor``; its state is a ``ledger`` of ``step`` objects.
+"""Runs a saga's steps and undoes them. Begin with ``executor``; its state is a ``ledger`` of steps.
 
-- Forward: ``step_runner`` takes a step to its outcome, and ``step_locks`` takes its locks.
-- Backward: ``rollback`` runs each ``undo`` in reverse order, and ``residuals`` finishes the undos that have to wait.
+- State: ``step`` models one tool call, and ``step_state`` the phases of its life cycle.
+- Forward: ``step_runner`` takes a step to its outcome, ``step_locks`` locks it, and ``forward_recovery`` retries it.
+- Backward: ``rollback`` runs each ``undo`` in reverse order, and ``residuals_workflow`` finishes those that wait.
 - ``timers`` says when a pending call is polled next, and when a failed undo is tried again.
-- ``activity_calls`` leaves the workflow. ``activities`` and ``evidence`` run in the worker, within ``saga/pipeline``.
-- ``journal`` collects the audit entries, and ``resets`` continues a saga that an operator has set back.
+- ``activity_scheduling`` schedules the activities. ``activities``, ``results`` and ``undo_verification`` run in the
+  worker.
+- ``audit_journal`` collects the audit entries, and ``resets`` continues a saga after a workflow reset.
+
+May import ``locks``, ``records`` and the layers below them.
 """

@@ -1,4 +1,4 @@
-"""A tool's code as Temporal activities, which run in the worker. ``activity_calls`` schedules them.
+"""A tool's code as Temporal activities, which run in the worker. ``activity_scheduling`` schedules them.
 
 Each function that a tool declares becomes an activity. A tool ``book`` may have these::
 
@@ -10,11 +10,8 @@ Each function that a tool declares becomes an activity. A tool ``book`` may have
     book.price      says what the call would cost
     book.owns       asks the application whether the user owns the call's ids
 
-A refusal must be certain, so only ``ToolRefused`` makes a call count as refused. After any other exception, and after
-a timeout, the call may have had its effect.
-
-A call is *pending* if its provider has accepted it, and finishes it later. A *check* repeats an undo, because a call
-that got no answer may land after it. The *watch* for such a call ends with its last check (``step.py``).
+A refusal must be certain: the tool raised ``ToolRefused``, or the call was never sent. After any other exception, and
+after a timeout, the call may have taken effect.
 """
 
 import asyncio
@@ -31,15 +28,8 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.evidence import (
-    check_environment,
-    finds_effect,
-    judge_restore,
-    undo_on_evidence,
-    verified_undo,
-)
 from countermand.saga.execution.results import (
-    Unrecordable,
+    UnserializableResult,
     failure_of,
     log_for_saga,
     recordable_snapshot,
@@ -48,7 +38,14 @@ from countermand.saga.execution.results import (
     result_for_undo,
     result_payload,
 )
-from countermand.saga.history.runs import Payloads, read_closed, read_closed_since, read_left_out
+from countermand.saga.execution.undo_verification import (
+    check_environment,
+    finds_effect,
+    undo_without_result,
+    verified_undo,
+    verify_restore,
+)
+from countermand.saga.history.runs import StepPayloads, load_payloads, read_closed, read_closed_since
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
@@ -56,7 +53,7 @@ from countermand.saga.model.activity_inputs import (
     REFUSED,
     UNAVAILABLE,
     CallFailure,
-    OwnsInput,
+    OwnershipCheckInput,
     PreviewInput,
     PriceInput,
     ProbeOutput,
@@ -70,9 +67,11 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
     read_name,
 )
+from countermand.saga.model.changed_values import UndoPreview
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
-    LogBehind,
+    AuditLogRewound,
     NotCalled,
     NotStarted,
     PartlyDone,
@@ -82,31 +81,29 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
     UndoConflict,
 )
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.masking import masked_for_log, masked_refusal
-from countermand.saga.model.outlook import Outlook
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.retries import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
-from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
-from countermand.saga.model.tool import ToolSpec, Tracking
-from countermand.saga.model.types import (
-    Effect,
-    JsonObject,
-    Outcome,
-    ProbeAnswer,
-    Probed,
-    Snapshot,
-    StepContext,
-)
-from countermand.saga.model.values import (
+from countermand.saga.model.serialization import (
     load,
     well_formed,
     well_formed_texts,
 )
-from countermand.saga.model.wording import as_one_line, for_developer
-from countermand.saga.pipeline.faults import classify, retry_after_of
-from countermand.saga.pipeline.pipeline import AttemptRequest, Operation, Pipeline
+from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
+from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
+from countermand.saga.model.types import (
+    CallOutcome,
+    EffectKind,
+    JsonObject,
+    ObjectSnapshot,
+    ProbeAnswer,
+    ProbeResult,
+    StepContext,
+)
+from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of
+from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 _LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
@@ -118,7 +115,7 @@ _ERROR_BYTES = 4_000
 """The most of a tool's error text that is sent; enforced here because the worker may use another failure converter."""
 
 _READ_AFTER_WITHIN = timedelta(seconds=10)
-"""How long the answer to a call waits for the read of its object."""
+"""How long a call's response waits for the read of its object."""
 
 _RECORD_WITHIN = 2
 """Seconds that an undo waits for its saga's record."""
@@ -130,7 +127,7 @@ _RATE_TOLERANCE = timedelta(milliseconds=20)
 Activity = Callable[..., Any]
 
 
-def activities_of(tools: Iterable[ToolSpec], pipeline: Pipeline | None = None) -> dict[str, Activity]:
+def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = None) -> dict[str, Activity]:
     """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
     Args:
@@ -138,7 +135,7 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: Pipeline | None = None) -
         pipeline: Shared by all activities of a process. By default, they get one without rate limits.
     """
     served = {tool.name: tool for tool in tools}
-    pipeline = pipeline or Pipeline()
+    pipeline = pipeline or AttemptPipeline()
     made: dict[str, Activity] = {}
     for tool in served.values():
         made[tool.name] = _forward(tool, pipeline)
@@ -146,7 +143,7 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: Pipeline | None = None) -
             made.setdefault(tool.undo_name, _undo(tool.undo_name, served, pipeline))
             made[preview_name(tool.name)] = _preview(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.
-        if tool.probe or tool.effect is Effect.READ:
+        if tool.probe or tool.effect is EffectKind.READ:
             made[probe_name(tool)] = _probe(tool, pipeline)
         if tool.tracking and tool.tracking.before:
             made[read_name(tool)] = _read(tool, tool.tracking.before, pipeline)
@@ -157,7 +154,7 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: Pipeline | None = None) -
     return made
 
 
-def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
+def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that makes a tool's call."""
 
     @activity.defn(name=tool.name)
@@ -169,19 +166,19 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
             delay = await pipeline.reserve_rate_slot(tool)
             if delay > _RATE_TOLERANCE:
                 message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
-                failure = CallFailure(message=message, outcome=Outcome.REFUSED, rate_slot_in=delay)
+                failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
                 return StepOutput(result=None, attempt=call.attempt, failure=failure)
 
         async with _tool_errors(), heartbeats():
             args = load(tool.args, step.args)
-            if unsent := await _look_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
+            if unsent := await _probe_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
                 return unsent
             try:
-                output = await _answer_of(tool, call, args, pipeline, is_repeat=step.repeated)
+                output = await _attempt_call(tool, call, args, pipeline, is_repeat=step.repeated)
             except ReturnedRefusal as refusal:
                 # After an unanswered attempt, the saga itself probes a call that is refused.
                 if not step.repeated:
-                    await _confirm(refusal, tool, call, args, pipeline)
+                    await _confirm_refusal(refusal, tool, call, args, pipeline)
                 raise
 
         # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
@@ -193,13 +190,13 @@ def _forward(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return forward
 
 
-async def _look_before_call(
-    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline, *, is_repeat: bool
+async def _probe_before_call(
+    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool
 ) -> StepOutput | None:
-    """Ask a probe that gets no key whether it already finds an effect. Returns an output if the call has to wait.
+    """Ask a probe that gets no key whether it already finds an effect. Returns an output if the call is not sent.
 
     Say a customer has paid 50 before, and another payment of 50 fails. The probe would take the first payment for the
-    second, and a rollback would refund it. So the saga notes the equal effect, and the step does without the probe.
+    second, and a rollback would refund it. So the saga records the equal effect, and the step skips the probe.
     """
     if not tool.probes_by_arguments or call.has_equal_effect or is_repeat:
         return None
@@ -210,20 +207,20 @@ async def _look_before_call(
             return None
         message = for_developer("not run, because its provider can't be reached", f"its probe: {as_one_line(error)}")
         failure = CallFailure(
-            message=masked_for_log(message), outcome=Outcome.REFUSED, busy=True, retry_after=retry_after_of(error)
+            message=masked_for_log(message), outcome=CallOutcome.REFUSED, busy=True, retry_after=retry_after_of(error)
         )
         return StepOutput(result=None, attempt=call.attempt, failure=failure)
     if not is_found:
         return None
-    failure = CallFailure(message="not run", outcome=Outcome.REFUSED)
+    failure = CallFailure(message="not run", outcome=CallOutcome.REFUSED)
     return StepOutput(result=None, attempt=call.attempt, failure=failure, has_equal_effect=True)
 
 
-async def _confirm(
-    refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline
+async def _confirm_refusal(
+    refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline
 ) -> None:
     """Raise ``ToolUnavailable`` if the tool's probe contradicts a refusal that it has returned, or fails."""
-    if tool.probe is None or tool.effect is Effect.READ:
+    if tool.probe is None or tool.effect is EffectKind.READ:
         return
     try:
         is_found = await _probe_finds(tool, call, args, pipeline)
@@ -233,19 +230,19 @@ async def _confirm(
         raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
 
 
-async def _probe_finds(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline) -> bool:
+async def _probe_finds(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline) -> bool:
     """Probe within a call's activity, and with its rate slot."""
-    async with pipeline.attempt(AttemptRequest(tool, Operation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
+    async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
         return bool(await finds_effect(tool, call, args))
 
 
-async def _answer_of(
-    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: Pipeline, *, is_repeat: bool
+async def _attempt_call(
+    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool
 ) -> StepOutput:
-    """Make one attempt at a call. An error that says how the attempt has ended is an answer too."""
+    """Make one attempt at a call. An error that says how the attempt ended is returned as output."""
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
-    may_land_late = not tool.fenced and tool.effect is not Effect.READ
-    request = AttemptRequest(tool, Operation.CALL, tool.timeout, call, has_rate_slot=True)
+    may_land_late = not tool.fenced and tool.effect is not EffectKind.READ
+    request = AttemptRequest(tool, ToolOperation.CALL, tool.timeout, call, has_rate_slot=True)
     if not is_repeat:
         # A repeat gets no extra time to start. If it has to wait, that may be for an earlier attempt which hangs at the
         # provider, and the provider's time counts against the timeout.
@@ -261,9 +258,9 @@ async def _answer_of(
         return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
     except NotStarted as error:
         # This process was too busy to start the code. The saga tries again, as if the provider were busy.
-        failure = CallFailure(message=str(error), outcome=Outcome.REFUSED, busy=True)
+        failure = CallFailure(message=str(error), outcome=CallOutcome.REFUSED, busy=True)
         return StepOutput(result=None, attempt=call.attempt, failure=failure)
-    except (PartlyDone, PresumedRefusal, Unrecordable) as error:
+    except (PartlyDone, PresumedRefusal, UnserializableResult) as error:
         if is_repeat and isinstance(error, PresumedRefusal) and not error.busy:
             # The saga treats any refusal alike while an earlier attempt may take effect.
             raise
@@ -276,13 +273,13 @@ async def _call_tool(tool: ToolSpec, call: StepContext, args: BaseModel) -> Json
 
 
 def _read(
-    tool: ToolSpec, before: Callable[[StepContext, BaseModel], Awaitable[Snapshot]], pipeline: Pipeline
+    tool: ToolSpec, before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]], pipeline: AttemptPipeline
 ) -> Activity:
     """The activity that reads the object which a call is about to update, so that an undo can restore it."""
 
     @activity.defn(name=read_name(tool))
-    async def read(step: StepInput) -> Snapshot:
-        async with _attempt(pipeline, AttemptRequest(tool, Operation.READ, CALL_TIMEOUT, step.call)):
+    async def read(step: StepInput) -> ObjectSnapshot:
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.READ, CALL_TIMEOUT, step.call)):
             snapshot = await before(_this_attempt(step.call), load(tool.args, step.args))
             return recordable_snapshot(snapshot)
 
@@ -290,14 +287,20 @@ def _read(
 
 
 async def _read_after(
-    tool: ToolSpec, tracking: Tracking, call: StepContext, args: JsonObject, result: JsonObject, *, pipeline: Pipeline
-) -> Snapshot | None:
-    """Read the object of a call that has answered, so that its undo can recognize a later change by another party.
+    tool: ToolSpec,
+    tracking: SnapshotReaders,
+    call: StepContext,
+    args: JsonObject,
+    result: JsonObject,
+    *,
+    pipeline: AttemptPipeline,
+) -> ObjectSnapshot | None:
+    """Read the object of a successful call, so that its undo can recognize a later change by another party.
 
-    No failure, not even a cancel, may lose the call's answer. An undo can do without this snapshot.
+    No failure, not even a cancel, may lose the call's response. An undo can do without this snapshot.
     """
-    # The read shares its call's rate slot, because the answer is not durable until the activity ends.
-    request = AttemptRequest(tool, Operation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
+    # The read shares its call's rate slot, because the response is not durable until the activity ends.
+    request = AttemptRequest(tool, ToolOperation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
         async with _attempt(pipeline, request):
             read = partial(tracking.after, call, load(tool.args, args), load(tool.result, result))
@@ -308,7 +311,7 @@ async def _read_after(
         return None
 
 
-async def _with_retries(read: Callable[[], Awaitable[Snapshot | None]]) -> Snapshot | None:
+async def _with_retries(read: Callable[[], Awaitable[ObjectSnapshot | None]]) -> ObjectSnapshot | None:
     """Repeat a read after a transient fault. Without its value, a person may have to decide on the undo."""
     for _ in range(PROBE_ATTEMPTS):
         try:
@@ -320,14 +323,14 @@ async def _with_retries(read: Callable[[], Awaitable[Snapshot | None]]) -> Snaps
     return await read()
 
 
-def _undo(name: str, served: Mapping[str, ToolSpec], pipeline: Pipeline) -> Activity:
+def _undo(name: str, served: Mapping[str, ToolSpec], pipeline: AttemptPipeline) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
         async with _logged_undo(step), _tool_errors():
-            # The last check ends the watch, so it has to wait while this worker knows of an attempt that may land.
-            if step.is_last_check and pipeline.attempts.may_still_land(step.call):
+            # The last recheck ends the watch, so it waits while this worker knows of an attempt that may land.
+            if step.is_last_recheck and pipeline.attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
                 return await _undo_step(step, served, pipeline)
@@ -376,21 +379,21 @@ def _marked_as_expected(error: Exception) -> ApplicationError:
     )
 
 
-async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: Pipeline) -> UndoOutput:
+async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: AttemptPipeline) -> UndoOutput:
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     tool = served.get(step.tool)
     if tool is None or tool.undo is None:
         raise ApplicationError(
             f"this worker does not serve tool {step.tool!r}, or the tool has no compensation", non_retryable=True
         )
-    async with _attempt(pipeline, AttemptRequest(tool, Operation.UNDO, tool.undo_timeout, step.call)):
+    async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await check_environment(step.call)
         await _check_not_restored(step.call)
 
-        stored = Payloads(step.args, step.result, step.snapshot)
+        stored = StepPayloads(step.args, step.result, step.snapshot)
         if step.left_out is not None:
             # They were too large for the activity's input, so they are read from the saga's history.
-            stored = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+            stored = await load_payloads(activity.client(), step.call, step.tool, step.left_out)
         args = recorded_args(tool, stored.args)
         call = _this_attempt(step.call, stored.snapshot)
         result = stored.result
@@ -399,18 +402,18 @@ async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: 
         if tool.is_restorable:
             # This undo writes the snapshot back, so it needs neither a result nor a probe.
             undone = await tool.undo(call, args, None)
-            return judge_restore(undone, call, answered=answered, last_check=step.is_last_check)
+            return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
 
         if result is None:
-            undo = partial(undo_on_evidence, tool, tool.undo, call, args, is_check=step.check is not None)
+            undo = partial(undo_without_result, tool, tool.undo, call, args, is_recheck=step.check is not None)
         else:
             undo = partial(tool.undo, call, args, recorded_result(tool, result))
         if answered and stored.snapshot is not None and stored.snapshot.has_after:
-            # The object was read after the call. Such an undo reads it too, which takes the place of a probe. An
-            # object that was seen and is now gone needs no second check: that could delete a new one with the same id.
+            # This undo reads the object itself, which replaces the probe. Skip the recheck if the created object is
+            # already deleted: a recheck could delete a new object with the same id.
             undone = await undo()
             return UndoOutput(effective=undone.effective, evidence="verified")
-        output = await verified_undo(tool, undo, call, args, answered=answered, last_check=step.is_last_check)
+        output = await verified_undo(tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck)
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 
@@ -429,7 +432,7 @@ async def _check_not_restored(call: StepContext) -> None:
     reading = read_closed_since(client, call.saga_id, call.execution, info.workflow_run_id or "")
     try:
         closed = await asyncio.wait_for(reading, _RECORD_WITHIN)
-    except LogBehind as behind:
+    except AuditLogRewound as behind:
         # The database was restored too. It may have lost the record of any saga that began before its gap ended.
         saga = await client.get_workflow_handle(call.saga_id).describe()
         if saga.start_time < behind.lost_until:
@@ -443,19 +446,19 @@ async def _check_not_restored(call: StepContext) -> None:
         raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
 
 
-def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
+def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that asks whether a call took effect, and polls a call that is pending."""
 
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
-        # Noted before the probe: an attempt that ends while the probe runs may have landed just after it looked.
+        # Read these first: an attempt that ends while the probe runs may land just after the probe's read.
         may_still_land = pipeline.attempts.may_still_land(step.call)
         attempt_runs = pipeline.attempts.is_running(step.call)
-        async with _attempt(pipeline, AttemptRequest(tool, Operation.PROBE, CALL_TIMEOUT, step.call)):
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, step.call)):
             await check_environment(step.call)
-            stored = Payloads(step.args, None, step.snapshot)
+            stored = StepPayloads(step.args, None, step.snapshot)
             if step.left_out is not None:
-                stored = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
+                stored = await load_payloads(activity.client(), step.call, tool.name, step.left_out)
             ask = tool.probe or partial(_read_again, tool)
             call = _this_attempt(step.call, stored.snapshot)
             try:
@@ -468,10 +471,10 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True, attempt_runs=attempt_runs)
 
         result = None
-        # An object's value does not show who has set it, so it replaces a call's result only after a lost answer.
+        # An object's value does not show who set it, so it replaces a call's result only after a lost response.
         if probed.result is not None and (step.recovering or not tool.is_restorable):
             # If the result can't be kept, the answer still counts: the call landed, and is undone without its result.
-            with suppress(Unrecordable):
+            with suppress(UnserializableResult):
                 result = result_payload(tool, probed.result)
         snapshot = None
         if step.recovering and tool.tracking is not None and result is not None:
@@ -482,23 +485,23 @@ def _probe(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return probe
 
 
-async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
     """The probe of a read that declares none. A read has no effect, so a pending read is polled by repeating it."""
     try:
-        return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
+        return ProbeResult(ProbeAnswer.LANDED, await tool.forward(call, args))
     except ToolRefused as refusal:
-        return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
+        return ProbeResult(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
 
 
-def _preview(tool: ToolSpec, pipeline: Pipeline) -> Activity:
+def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
 
     @activity.defn(name=preview_name(tool.name))
-    async def preview(given: PreviewInput) -> Outlook:
-        async with _attempt(pipeline, AttemptRequest(tool, Operation.PREVIEW, CALL_TIMEOUT)):
+    async def preview(given: PreviewInput) -> UndoPreview:
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, CALL_TIMEOUT)):
             step = await _committed_step(given)
             if not step.in_effect:
-                return Outlook(is_gone=True)
+                return UndoPreview(is_gone=True)
 
             await check_environment(step.call)
             call = step.call.model_copy(update={"snapshot": step.snapshot})
@@ -510,7 +513,7 @@ def _preview(tool: ToolSpec, pipeline: Pipeline) -> Activity:
             answer = ProbeAnswer.UNKNOWN
             if tool.probe is not None and not call.has_equal_effect:
                 answer = (await tool.probe(call, args)).answer
-            return Outlook(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
+            return UndoPreview(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
 
     return preview
 
@@ -525,25 +528,25 @@ async def _committed_step(given: PreviewInput) -> RecordedStep:
     return step
 
 
-def _price(tool: ToolSpec, pipeline: Pipeline) -> Activity:
+def _price(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
         if tool.price is None:
             raise ApplicationError(f"tool {tool.name} has no price", non_retryable=True)
-        async with _attempt(pipeline, AttemptRequest(tool, Operation.PRICE, CALL_TIMEOUT)):
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
             return await tool.price(load(tool.args, step.args))
 
     return price
 
 
-def _owns(tool: ToolSpec, pipeline: Pipeline) -> Activity:
+def _owns(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
 
     @activity.defn(name=owns_name(tool))
-    async def first_foreign(ids: OwnsInput) -> str:
-        async with _attempt(pipeline, AttemptRequest(tool, Operation.OWNS, CALL_TIMEOUT)):
+    async def first_foreign(ids: OwnershipCheckInput) -> str:
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
             for claimed in ids.claimed:
                 if tool.owns is None or not await tool.owns(ids.principal, claimed, ids.returned):
                     return claimed
@@ -552,7 +555,7 @@ def _owns(tool: ToolSpec, pipeline: Pipeline) -> Activity:
     return first_foreign
 
 
-def _this_attempt(call: StepContext, snapshot: Snapshot | None = None) -> StepContext:
+def _this_attempt(call: StepContext, snapshot: ObjectSnapshot | None = None) -> StepContext:
     """Return the call with its snapshot, and with the number of the running attempt.
 
     Temporal counts each activity's attempts from 1, but a call or an undo may have several activities. ``call.attempt``
@@ -563,7 +566,7 @@ def _this_attempt(call: StepContext, snapshot: Snapshot | None = None) -> StepCo
 
 
 @asynccontextmanager
-async def _attempt(pipeline: Pipeline, request: AttemptRequest) -> AsyncGenerator[None]:
+async def _attempt(pipeline: AttemptPipeline, request: AttemptRequest) -> AsyncGenerator[None]:
     """Run the body through the pipeline, with heartbeats, and with its errors as Temporal failures."""
     async with _tool_errors(), heartbeats(), pipeline.attempt(_within_activity(request)):
         yield
@@ -603,7 +606,7 @@ async def _tool_errors() -> AsyncGenerator[None]:
         # The SDK would take the tool's pool for its own, and stop the whole worker.
         raise ApplicationError(as_one_line(error), type=type(error).__name__) from error
     except Exception as error:
-        # Only the error of a call has been classified. This may be that of a probe, a read or a price.
+        # A forward call's error arrives classified. One from a probe, a read or a price does not.
         kind = classify(error)
         if isinstance(error, ApplicationError) or not kind.is_transient:
             raise

@@ -1,4 +1,4 @@
-"""``Executor``: runs steps inside a workflow, and undoes them whatever the workflow's own code does.
+"""``SagaExecutor``: runs steps inside a workflow, and undoes them whatever the workflow's own code does.
 
 A step is entered in the ledger before its call is sent, so a rollback knows every call that may have had an effect::
 
@@ -7,11 +7,10 @@ A step is entered in the ledger before its call is sent, so a rollback knows eve
     booking = await saga.finish(step)
     await saga.commit()                                                # or: await saga.rollback(cause)
 
-The *pivot* is the first irreversible step. Once it may have had its effect, the saga undoes nothing. A tool with
-``outbox=True`` avoids that: its calls are *queued*, and are made only at the commit.
+Once the pivot (the first irreversible step) may have taken effect, the saga can't roll back. A tool with
+``outbox=True`` avoids that: its calls are queued until the commit.
 
-In a *reset*, an operator sets the workflow back to an earlier event, although the later calls have had their effects
-(``resets.py``).
+A workflow reset rewinds the ledger, but not the effects of later calls. ``resets.py`` reconciles the two.
 """
 
 import asyncio
@@ -20,37 +19,38 @@ from collections.abc import Callable, Coroutine
 from pydantic import BaseModel
 from temporalio import workflow
 
-from countermand.saga.execution.journal import limit_reached
-from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import hold_residuals, keep_finished, roll_back, undo_all_steps
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.size_limits import limit_reached
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_runner import StepRunner
+from countermand.saga.execution.step_state import OncePerState
 from countermand.saga.execution.undo import residuals_of, undo_step
-from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import StepId, execution_of
-from countermand.saga.model.in_workflow import uninterrupted
-from countermand.saga.model.keys import call_key_of
-from countermand.saga.model.locks import lock_names
+from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import (
     LASTING,
-    Cause,
     CauseKind,
-    Compensation,
+    CompensationStatus,
     PendingStep,
-    Replacement,
+    ReplacedCall,
+    RollbackCause,
     SagaReport,
     SagaState,
 )
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import why_not_served
-from countermand.saga.model.types import ANONYMOUS, JsonObject, Outcome, Principal, SagaOptions, StepContext
+from countermand.saga.model.types import ANONYMOUS, CallOutcome, JsonObject, Principal, SagaOptions, StepContext
+from countermand.saga.model.workflow_helpers import uninterrupted
 
 
-class Executor:
-    """One saga, owned by one workflow; its id is the workflow's id. Only its guard registers and launches steps.
+class SagaExecutor:
+    """One saga, owned by one workflow; its id is the workflow's id. Steps are added through ``saga/policy``.
 
     Args:
         options: How the saga runs.
@@ -69,11 +69,11 @@ class Executor:
         principal: Principal = ANONYMOUS,
         session: str | None = None,
         thread: str = "",
-        recovered: tuple[str, list[Step]] | None = None,
+        recovered: tuple[str, list[SagaStep]] | None = None,
         finishes_after_pivot: bool = False,
         keeps_calls: Callable[[], bool] = lambda: False,
     ) -> None:
-        steps: list[Step] = []
+        steps: list[SagaStep] = []
         if recovered:
             self.id, steps = recovered
         else:
@@ -84,12 +84,12 @@ class Executor:
         self._finishes_after_pivot = finishes_after_pivot
         self._keeps_calls = keeps_calls
 
-        self._ledger = Ledger(self.id, steps, self.options, self.principal)
+        self._ledger = SagaLedger(self.id, steps, self.options, self.principal)
         self._ledger.thread = session or thread
         self.journal = self._ledger.journal
         self._runner = StepRunner(self._ledger)
-        self._flaw: Cause | None = None
-        self._replacements: tuple[Replacement, ...] = ()
+        self._incomplete_work: RollbackCause | None = None
+        self._replacements: tuple[ReplacedCall, ...] = ()
         self._rollback: asyncio.Task[None] | None = None
         # No other undo, no commit and no new call may overlap with a ``discard``.
         self._undoing = asyncio.Lock()
@@ -100,7 +100,7 @@ class Executor:
             self._ledger.enter(SagaState.OPEN)
 
     @property
-    def steps(self) -> list[Step]:
+    def steps(self) -> list[SagaStep]:
         """The steps in the order of their start."""
         return self._ledger.steps
 
@@ -132,28 +132,28 @@ class Executor:
         """
         self._ledger.planned_irreversible = steps
 
-    def note_undeclared(self, tools: tuple[str, ...]) -> None:
+    def record_undeclared(self, tools: tuple[str, ...]) -> None:
         """Set the tools that have run outside the saga, which the cause of a rollback names."""
         self._ledger.undeclared = tools
 
-    def note_answer(self, answer: JsonObject) -> None:
-        """Set the answer that the saga's record keeps for a repeated request."""
-        self._ledger.answer = answer
+    def record_response(self, response: JsonObject) -> None:
+        """Set the response that the saga's record keeps for a repeated request."""
+        self._ledger.response = response
 
-    def note_replacements(self, replacements: tuple[Replacement, ...]) -> None:
+    def record_replacements(self, replacements: tuple[ReplacedCall, ...]) -> None:
         """Set the refused calls that other calls have replaced, for the report."""
         self._replacements = replacements
 
-    def note_kept_part(self) -> None:
+    def record_kept_part(self) -> None:
         """Record that the saga continues a run whose earlier calls another saga has kept.
 
         If this saga fails too, ``keep_finished`` then ends it as ``kept``, even if none of its own calls has finished.
         """
         self._ledger.continues_kept = True
 
-    def note_flaw(self, cause: Cause) -> None:
+    def record_incomplete_work(self, cause: RollbackCause) -> None:
         """Record what went wrong in a run that ends without a rollback. Its commit ends as ``kept``."""
-        self._flaw = cause.model_copy(update={"kept": True})
+        self._incomplete_work = cause.model_copy(update={"kept": True})
 
     def register(
         self,
@@ -164,7 +164,7 @@ class Executor:
         rule: str,
         needs_approval: bool = False,
         action: str = "",
-    ) -> Step:
+    ) -> SagaStep:
         """Give the next call its number and its row in the ledger; ``launch`` runs it.
 
         Register all calls of one model message before you launch the first.
@@ -182,7 +182,7 @@ class Executor:
         """
         self.check_open()
         if (why := limit_reached(len(self.steps))) is not None:
-            raise self._ledger.fail(Cause(kind=CauseKind.LIMIT, message=why))
+            raise self._ledger.fail(RollbackCause(kind=CauseKind.LIMIT, message=why))
 
         no = len(self.steps) + 1
         locks = lock_names(tool.locks, args)
@@ -202,22 +202,27 @@ class Executor:
             rule=rule,
             locks=locks,
         )
-        step = Step(tool=tool, call=call, args=args, action=action)
+        step = SagaStep(tool=tool, call=call, args=args, once_per=OncePerState(action))
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)
         return step
 
-    def launch(self, step: Step) -> None:
+    def launch(self, step: SagaStep) -> None:
         """Start or queue a registered step, unless it was started or refused. Raises as ``register`` does."""
         self.check_open()
         if not step.is_waiting:
             return
         if step.tool.outbox:
-            step.queued = True
+            step.scheduling.enqueue()
         else:
-            step.task = asyncio.create_task(self._runner.run(step), name=step.call.step_id)
+            self._start_task(step)
 
-    async def finish(self, step: Step) -> BaseModel:
+    def _start_task(self, step: SagaStep) -> asyncio.Task[None]:
+        task = asyncio.create_task(self._runner.run(step), name=step.call.step_id)
+        step.scheduling.start(task)
+        return task
+
+    async def finish(self, step: SagaStep) -> BaseModel:
         """Wait for a launched step and return its result. Cancelling the waiter does not cancel the step.
 
         Raises:
@@ -226,27 +231,27 @@ class Executor:
             SagaFailed: The saga can only be rolled back now.
         """
         # A step that is queued and yet has an outcome was dropped before the commit, so it raises below.
-        if step.queued and step.outcome is None:
+        if step.scheduling.queued and step.forward.outcome is None:
             return Queued()
-        if step.task is not None:
-            await self._wait_for(step, step.task)
-        if step.outcome is Outcome.DONE and step.result is not None:
+        if step.scheduling.task is not None:
+            await self._wait_for(step, step.scheduling.task)
+        if step.forward.outcome is CallOutcome.DONE and step.forward.result is not None:
             return step.value()
 
         if self._ledger.failure is not None:
             raise SagaFailed(self._ledger.failure)
-        message = step.failure.message if step.failure else "it was not run"
-        if step.failure and step.failure.kind is CauseKind.REFUSED:
+        message = step.forward.failure.message if step.forward.failure else "it was not run"
+        if step.forward.failure and step.forward.failure.kind is CauseKind.REFUSED:
             raise ToolRefused(message)
         raise ToolUnavailable(message)
 
-    async def _wait_for(self, step: Step, task: asyncio.Task[None]) -> None:
+    async def _wait_for(self, step: SagaStep, task: asyncio.Task[None]) -> None:
         """Wait for a step's task. With ``finishes_after_pivot``, a cancel that comes after the pivot is ignored."""
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
             # A step that still waits for its locks has sent nothing, and can be stopped.
-            may_be_pivot = step.irreversible and not step.locking
+            may_be_pivot = step.irreversible and not step.scheduling.awaits_locks
             must_reach_end = self._finishes_after_pivot and (may_be_pivot or self.pivoted)
             # The workflow's own code may have cancelled only the waiter, as with a timeout. That always counts.
             is_workflow_cancelled = self.cancel_cause() is not None
@@ -258,12 +263,12 @@ class Executor:
             # If the irreversible call turns out to have had no effect, there is no pivot, and the cancel counts.
             self.check_open()
 
-    async def discard(self, step: Step) -> None:
+    async def discard(self, step: SagaStep) -> None:
         """Undo a step that no other step builds on, such as a reservation that was never used."""
         async with self._undoing:
             # A rollback may have become due meanwhile.
-            if not self.stopping and step.compensation is Compensation.NONE:
-                step.compensation = Compensation.PENDING
+            if not self.stopping and step.undo.status is CompensationStatus.NONE:
+                step.undo.schedule()
                 await uninterrupted(undo_step(self._ledger, step))
 
     async def wait_for_undos(self) -> None:
@@ -279,8 +284,8 @@ class Executor:
             SagaFailed: It can't be committed, because it was cancelled or a step failed it: roll it back.
         """
         for step in self.steps:
-            if step.task is not None:
-                await asyncio.shield(step.task)
+            if step.scheduling.task is not None:
+                await asyncio.shield(step.scheduling.task)
             elif step.is_waiting:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
@@ -293,7 +298,7 @@ class Executor:
             self._ledger.fail(conflict)
         self.check_open()
         await self._send_queued()
-        self._ledger.enter(SagaState.KEPT if self._flaw else SagaState.COMMITTED)
+        self._ledger.enter(SagaState.KEPT if self._incomplete_work else SagaState.COMMITTED)
         await self._close()
         return self.report()
 
@@ -306,15 +311,13 @@ class Executor:
             SagaFailed: A call was not done. If it was the first and had no effect, the saga can still be undone.
         """
         for step in self.steps:
-            if not step.queued:
+            if not step.scheduling.queued:
                 continue
-            step.queued = False
-            step.task = asyncio.create_task(self._runner.run(step), name=step.call.step_id)
-            await uninterrupted(step.task)
-            if step.failure is not None:
-                raise self._ledger.fail(step.failure)
+            await uninterrupted(self._start_task(step))
+            if step.forward.failure is not None:
+                raise self._ledger.fail(step.forward.failure)
 
-    async def rollback(self, cause: Cause) -> SagaReport:
+    async def rollback(self, cause: RollbackCause) -> SagaReport:
         """Stop all running steps and undo every effect in strict reverse order of start; no cancel interrupts it.
 
         If the saga ``keeps_calls``, this undoes only the calls that have no known outcome.
@@ -323,10 +326,10 @@ class Executor:
         return await self._undo_and_close(cause, undo)
 
     def require_four_eyes(self) -> None:
-        """Note in the saga's record that a job which revokes it needs the confirmation of a second person."""
+        """Store in the saga's record that a job which revokes it needs the confirmation of a second person."""
         self._ledger.four_eyes = True
 
-    async def revoke(self, cause: Cause) -> SagaReport:
+    async def revoke(self, cause: RollbackCause) -> SagaReport:
         """Undo a committed saga, given as ``recovered``, in reverse order; irreversible effects are its residuals."""
         return await self._undo_and_close(cause, undo_all_steps)
 
@@ -336,7 +339,7 @@ class Executor:
         if self._rollback is not None:
             cause = self._ledger.failure
         elif self.state is SagaState.KEPT:
-            cause = self._flaw
+            cause = self._incomplete_work
         # In a saga that is open or has committed, an effect is intended, and so is no residual.
         has_residuals = self.state is not SagaState.OPEN and self.state not in LASTING
         return SagaReport(
@@ -351,7 +354,7 @@ class Executor:
             residuals=residuals_of(self.steps) if has_residuals else (),
         )
 
-    def cancel_cause(self) -> Cause | None:
+    def cancel_cause(self) -> RollbackCause | None:
         """Why the workflow was cancelled, or None.
 
         Temporal delivers a cancel once, and the workflow's code may swallow it. So the saga checks this before every
@@ -362,17 +365,17 @@ class Executor:
             return None
         # Where another workflow cancelled this one, Temporal puts that workflow's run before its reason.
         why = reason.rpartition("with reason: ")[2]
-        return Cause(kind=CauseKind.CANCELLED, message=why or "the saga was cancelled")
+        return RollbackCause(kind=CauseKind.CANCELLED, message=why or "the saga was cancelled")
 
     def check_served(self, tool: ToolSpec) -> None:
         """Fail the saga, and raise ``SagaFailed``, if its worker does not serve a tool."""
         if (why := why_not_served(tool)) is not None:
-            raise self._ledger.fail(Cause(kind=CauseKind.INVALID, message=why))
+            raise self._ledger.fail(RollbackCause(kind=CauseKind.INVALID, message=why))
 
     def check_open(self) -> None:
         """Raise ``SagaFailed`` if the saga takes no further steps."""
         if self.state is not SagaState.OPEN:
-            closed = Cause(kind=CauseKind.ABORTED, message=f"the saga is already {self.state}")
+            closed = RollbackCause(kind=CauseKind.ABORTED, message=f"the saga is already {self.state}")
             raise SagaFailed(self._ledger.failure or closed)
         cancelled = self.cancel_cause()
         # After the pivot nothing can be undone, so a cancel comes too late.
@@ -381,7 +384,9 @@ class Executor:
         if self._ledger.failure is not None:
             raise SagaFailed(self._ledger.failure)
 
-    async def _undo_and_close(self, cause: Cause, undo: Callable[[Ledger], Coroutine[None, None, None]]) -> SagaReport:
+    async def _undo_and_close(
+        self, cause: RollbackCause, undo: Callable[[SagaLedger], Coroutine[None, None, None]]
+    ) -> SagaReport:
         """Start the saga's only rollback, or join the rollback that is under way. A committed saga stays as it is.
 
         The rollback is a task of its own, so that cancelling the caller can't leave it half done.
@@ -393,7 +398,7 @@ class Executor:
             await uninterrupted(self._rollback)
         return self.report()
 
-    async def _close_undone(self, undo: Callable[[Ledger], Coroutine[None, None, None]]) -> None:
+    async def _close_undone(self, undo: Callable[[SagaLedger], Coroutine[None, None, None]]) -> None:
         """Run ``undo``, hand what it could not finish to the workflow for residuals, and close the saga."""
         await self.wait_for_undos()
         await undo(self._ledger)

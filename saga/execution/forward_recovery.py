@@ -30,16 +30,23 @@ from enum import Enum, auto
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
 
-from countermand.saga.execution.activity_calls import call_forward, call_probe, fault_kind_of, was_not_taken
-from countermand.saga.execution.journal import limit_reached
-from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.activity_scheduling import call_forward, call_probe, fault_kind_of, was_not_taken
+from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.size_limits import limit_reached
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, UNAVAILABLE, ProbeOutput, StepOutput
+from countermand.saga.model.default_timeouts import (
+    LATE_WINDOW,
+    MIN_ATTEMPTS,
+    PROBE_LAG,
+    SHORT_WAIT,
+    backoff,
+    timeout_past_pivot,
+)
 from countermand.saga.model.errors import FaultKind
-from countermand.saga.model.in_workflow import missed_heartbeat, wait_until, workflow_logger
 from countermand.saga.model.reports import CauseKind, PendingStep
-from countermand.saga.model.retries import LATE_WINDOW, MIN_ATTEMPTS, PROBE_LAG, SHORT_WAIT, backoff, timeout_past_pivot
-from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
+from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
+from countermand.saga.model.workflow_helpers import missed_heartbeat, wait_until, workflow_logger
 
 NO_RESULT = "it landed, but its result is not known, or is over max_bytes"
 
@@ -60,7 +67,7 @@ class _AttemptFault:
         message: The explanation.
         had_no_effect: Whether that is certain for this attempt. An earlier one may still take effect.
         retry_after: The pause that the provider has asked for, if any.
-        answer: The activity's output, if it has returned one.
+        output: The activity's output, if it returned one.
         not_called: Whether the tool's code has not reached its provider, and is run again when its run is resumed.
     """
 
@@ -69,7 +76,7 @@ class _AttemptFault:
     message: str
     had_no_effect: bool = False
     retry_after: timedelta | None = None
-    answer: StepOutput | None = None
+    output: StepOutput | None = None
     not_called: bool = False
 
 
@@ -87,7 +94,7 @@ class _RecoveryAction(Enum):
 class ForwardRecovery:
     """Makes the attempts at one call, until its step has an outcome or is pending at its provider."""
 
-    def __init__(self, ledger: Ledger, step: Step) -> None:
+    def __init__(self, ledger: SagaLedger, step: SagaStep) -> None:
         self._ledger = ledger
         self._step = step
         self._tool = step.tool
@@ -101,7 +108,7 @@ class ForwardRecovery:
         # When the deadline began to count, and the client's request for which it counts.
         self._began: datetime | None = None
         self._request = step.call.request
-        # From when on an empty probe allows a resend without a key, and from when on it proves that there is no effect.
+        # When an empty probe starts to allow a resend without a key, and when it starts to prove there is no effect.
         self._resend_from = workflow.now()
         self._may_land_until = workflow.now()
         # A blocking attempt that never returns must not hold the saga's earlier effects forever.
@@ -112,30 +119,29 @@ class ForwardRecovery:
     async def run(self) -> None:
         """Record the call's outcome in its step. Raises ``CancelledError`` if that interrupts an attempt."""
         step = self._step
-        if step.stray_attempt:
+        if step.forward.has_unanswered_attempt:
             self._attempts = 1
             fault = _MADE_BEFORE_RESET
         else:
             fault = await self._attempt()
         try:
             while fault is not None:
-                self._note(fault)
+                self._record_fault(fault)
                 if not await self._recover(fault):
                     await self._conclude(fault)
                     return
                 fault = await self._attempt()
         finally:
-            step.recovery = None
-            step.releases_caller = False
+            step.forward.clear_recovery()
 
     # One attempt.
 
     async def _attempt(self) -> _AttemptFault | None:
-        """Make an attempt. Returns its fault; or None once its answer is recorded in the step."""
+        """Make an attempt. Returns its fault; or None once its response is recorded in the step."""
         step = self._step
         self._attempts += 1
         self._probed = None
-        step.call = step.call.model_copy(update={"attempt": self._attempts})
+        step.start_attempt(self._attempts)
         request = step.call.request
         try:
             output = await self._send()
@@ -146,7 +152,7 @@ class ForwardRecovery:
 
         failure = output.failure
         if failure is None or not (failure.busy or failure.rate_slot_in):
-            _record_answer(step, output)
+            step.record_response(output)
             return None
         return _AttemptFault(
             FaultKind.REJECTED,
@@ -154,11 +160,11 @@ class ForwardRecovery:
             failure.message,
             had_no_effect=True,
             retry_after=failure.retry_after,
-            answer=output,
+            output=output,
         )
 
     async def _send(self) -> StepOutput:
-        """Send the call. Send it again if its activity has only reserved a rate slot, or has found an equal effect."""
+        """Send the call. Send it again if its activity only reserved a rate slot, or found an equal effect."""
         can_retry = self._tool.repeatable and self._has_attempts_left
         expects_takeover = can_retry and self._missed_heartbeats < _QUICK_TAKEOVERS
         has_slot = False
@@ -167,8 +173,7 @@ class ForwardRecovery:
                 self._step, can_retry=can_retry, expects_takeover=expects_takeover, has_rate_slot=has_slot
             )
             if output.has_equal_effect and not self._is_interrupted:
-                # The next activity's input has this before the call is made, so it outlasts any crash.
-                self._step.call = self._step.call.model_copy(update={"has_equal_effect": True})
+                self._step.record_equal_effect()
                 has_slot = True
                 continue
             delay = output.failure.rate_slot_in if output.failure else None
@@ -196,7 +201,7 @@ class ForwardRecovery:
             return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error))
 
         if reason.type == REFUSED:
-            return self._refusal(reason, has_next_caller=was_adopted or step.orphaned)
+            return self._refusal(reason, has_next_caller=was_adopted or step.client.orphaned)
         is_from_tool = reason.type == UNAVAILABLE
         return _AttemptFault(
             fault_kind_of(error),
@@ -213,19 +218,19 @@ class ForwardRecovery:
             kind = FaultKind.REJECTED if has_next_caller else FaultKind.PERMANENT
         else:
             # The refusal may be the work of the earlier attempt, as with "already exists" or "key in use".
-            kind = FaultKind.UNRECOGNIZED if self._step.stray_attempt else FaultKind.PERMANENT
+            kind = FaultKind.UNRECOGNIZED if self._step.forward.has_unanswered_attempt else FaultKind.PERMANENT
         return _AttemptFault(kind, CauseKind.REFUSED, reason.message, had_no_effect=True, not_called=not_called)
 
-    def _note(self, fault: _AttemptFault) -> None:
+    def _record_fault(self, fault: _AttemptFault) -> None:
         """Start the deadline at the first fault, and work out for how long this one may hide an effect."""
         now = workflow.now()
         self._began = self._began or now
         if not fault.kind.is_transient:
             self._unrecognized_errors += 1
-        if fault.had_no_effect or self._tool.effect is Effect.READ:
+        if fault.had_no_effect or self._tool.effect is EffectKind.READ:
             return
 
-        self._step.stray_attempt = True
+        self._step.forward.record_unanswered_attempt()
         self._may_land_until = now + self._tool.late_window
         resend_from = self._may_land_until
         if fault.kind is FaultKind.REJECTED and self._tool.guarantees.late_calls_within is None:
@@ -253,19 +258,21 @@ class ForwardRecovery:
         """Whether waiting can resolve a fault."""
         if not self._has_attempts_left:
             # No undo could make up for an irreversible call that lands late, so its probe still looks for it.
-            return self._step.irreversible and self._step.stray_attempt and self._tool.probe is not None
+            return (
+                self._step.irreversible and self._step.forward.has_unanswered_attempt and self._tool.probe is not None
+            )
         if self._unrecognized_errors >= MIN_ATTEMPTS:
             return False
         if fault.kind is FaultKind.PERMANENT:
             # With a key, a retry is harmless and quick. It may succeed after all, as with a refreshed token.
             is_error_of_tool = fault.cause is CauseKind.UNAVAILABLE
             return self._tool.repeatable and is_error_of_tool and not fault.not_called
-        return self._tool.repeatable or self._tool.probe is not None or not self._step.stray_attempt
+        return self._tool.repeatable or self._tool.probe is not None or not self._step.forward.has_unanswered_attempt
 
     async def _decide(self) -> _RecoveryAction:
         """Apply the table at the top of this module."""
         step = self._step
-        if not step.stray_attempt or self._tool.probe is None:
+        if not step.forward.has_unanswered_attempt or self._tool.probe is None:
             return _RecoveryAction.RESEND
 
         asked_at = workflow.now()
@@ -273,23 +280,23 @@ class ForwardRecovery:
         if probed.answer is ProbeAnswer.LANDED or probed.pending is not None or self._is_interrupted:
             return _RecoveryAction.STOP
         if self._tool.repeatable and self._has_attempts_left:
-            # A key can expire, and some providers answer a repeated one with an error. So the probe has to answer.
-            return _RecoveryAction.WAIT if step.probe_unavailable else _RecoveryAction.RESEND
+            # A key can expire, and some providers reject a repeated one, so wait until the probe is available.
+            return _RecoveryAction.WAIT if step.forward.probe_unavailable else _RecoveryAction.RESEND
         return self._decide_without_key(probed, asked_at)
 
     def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _RecoveryAction:
         """Decide on a call that its probe has not found, and that can't simply be resent with its key."""
         step = self._step
-        if step.probe_unavailable and not self._has_attempts_left:
+        if step.forward.probe_unavailable and not self._has_attempts_left:
             return _RecoveryAction.STOP
-        if step.probe_unavailable or probed.too_early:
+        if step.forward.probe_unavailable or probed.too_early:
             return _RecoveryAction.WAIT
         if probed.answer is ProbeAnswer.UNKNOWN or probed.failure:
             return _RecoveryAction.STOP
 
         is_window_over = asked_at >= self._may_land_until
         if is_window_over and probed.answer is ProbeAnswer.NOT_LANDED:
-            step.stray_attempt = False
+            step.forward.rule_out_late_request()
         if self._tool.may_resend_after_probe and self._has_attempts_left:
             return _RecoveryAction.RESEND if asked_at >= self._resend_from else _RecoveryAction.WAIT
         return _RecoveryAction.STOP if is_window_over else _RecoveryAction.WAIT
@@ -311,9 +318,8 @@ class ForwardRecovery:
         if pause is None:
             return False
         self._announce(pause)
-        self._step.releases_caller = self._is_in_background
-        await self._sleep(pause, wakes_on_adoption=retry_after is None)
-        self._step.releases_caller = False
+        with self._step.forward.pausing(in_background=self._is_in_background):
+            await self._sleep(pause, wakes_on_adoption=retry_after is None)
         return not self._is_interrupted
 
     def _next_pause(self, retry_after: timedelta | None) -> timedelta | None:
@@ -331,7 +337,7 @@ class ForwardRecovery:
             # It is only a minimum. Say an overloaded provider always asks for no pause: it would get hundreds of calls.
             return max(retry_after, min(pause, time_left))
 
-        # A round falls on each moment at which the decision can change.
+        # Wake up at each time at which the decision can change.
         moments = (self._resend_from, self._may_land_until, self._callers_deadline)
         return min(pause, time_left, *(moment - now for moment in moments if moment > now))
 
@@ -342,19 +348,19 @@ class ForwardRecovery:
         def is_over() -> bool:
             return self._is_interrupted or (wakes_on_adoption and step.call.request != request)
 
-        # Nothing is in flight now. So a cancel must not pass, or the outcome would count as unknown.
+        # Nothing is in flight, so swallow a cancel. If it propagated, the outcome would count as unknown.
         with suppress(asyncio.CancelledError):
             await wait_until(is_over, within=duration, summary=f"step {step.no} is tried again")
 
     def _announce(self, pause: timedelta) -> None:
         """Show the wait in the saga's report, from where it reaches streams, chats and batches."""
         step = self._step
-        if step.recovery is not None and step.recovery.deadline == self._deadline:
+        if step.forward.recovery is not None and step.forward.recovery.deadline == self._deadline:
             return
         if workflow.now() + pause - (self._began or workflow.now()) < _ANNOUNCE_AFTER:
             return
-        step.recovery = PendingStep.for_recovery(self._tool.name, step.call, self._deadline)
-        workflow_logger.warning("saga %s: %s", step.call.saga_id, step.recovery)
+        step.forward.announce_recovery(PendingStep.for_recovery(self._tool.name, step.call, self._deadline))
+        workflow_logger.warning("saga %s: %s", step.call.saga_id, step.forward.recovery)
 
     # The process that runs the tool's code.
 
@@ -362,19 +368,25 @@ class ForwardRecovery:
         """Whether a process can run the next attempt. If the call's own is gone, wait for one that adopts the call."""
         await self._wait_for_adoption()
         self._restart_if_adopted()
-        return not self._step.orphaned and not self._is_interrupted
+        return not self._step.client.orphaned and not self._is_interrupted
 
     async def _wait_for_adoption(self) -> None:
         """Wait until the run that has taken over the saga, or will resume it, sends an orphaned call again."""
         step = self._step
-        if not step.orphaned:
+        if not step.client.orphaned:
             return
         # A caller that polls sends its call again once that is no longer shown as pending.
-        step.recovery = None
-        within = self._ledger.options.heal_for if self._is_in_background else max(step.lease, self._timeout)
+        step.forward.clear_recovery()
+        within = (
+            self._ledger.options.heal_for if self._is_in_background else max(step.client_options.lease, self._timeout)
+        )
         with suppress(asyncio.CancelledError):
             await wait_until(
-                lambda: not step.orphaned or step.stopped or step.withdrawn,
+                lambda: (
+                    not step.client.orphaned
+                    or step.scheduling.stopped_by_rollback
+                    or step.scheduling.cancelled_by_client
+                ),
                 within=within,
                 summary=f"step {step.no} waits for its run",
             )
@@ -389,7 +401,12 @@ class ForwardRecovery:
     def _restart_if_caller_is_blocked(self) -> None:
         """Keep waiting while a blocking attempt holds its caller anyway, since its client may yet retry and succeed."""
         attempt_runs = self._probed is not None and self._probed.attempt_runs
-        if self._timeout and self._step.blocks_caller and attempt_runs and workflow.now() < self._blocked_until:
+        if (
+            self._timeout
+            and self._step.client_options.blocks_caller
+            and attempt_runs
+            and workflow.now() < self._blocked_until
+        ):
             self._began = workflow.now()
 
     # The limits.
@@ -401,7 +418,7 @@ class ForwardRecovery:
     @property
     def _has_guaranteed_attempt(self) -> bool:
         """Whether a retry is due whatever the deadline, because it is safe and needs no long wait."""
-        is_safe = self._tool.repeatable or not self._step.stray_attempt
+        is_safe = self._tool.repeatable or not self._step.forward.has_unanswered_attempt
         return is_safe and self._attempts < MIN_ATTEMPTS and self._pauses < MIN_ATTEMPTS
 
     @property
@@ -418,11 +435,13 @@ class ForwardRecovery:
 
     @property
     def _continues_in_background(self) -> bool:
-        """Whether giving up would need a person, since the saga can't roll back, and the run can be finished later."""
+        """Whether giving up would need an operator, since the saga can't roll back, and the run can finish later."""
         step = self._step
-        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.stray_attempt)
-        is_enabled = bool(self._timeout) and step.can_finish_later and not step.stopped
-        return is_past_pivot and is_enabled and self._tool.effect is not Effect.READ
+        is_past_pivot = self._ledger.pivoted or (step.irreversible and step.forward.has_unanswered_attempt)
+        is_enabled = (
+            bool(self._timeout) and step.client_options.can_finish_later and not step.scheduling.stopped_by_rollback
+        )
+        return is_past_pivot and is_enabled and self._tool.effect is not EffectKind.READ
 
     @property
     def _is_in_background(self) -> bool:
@@ -432,68 +451,51 @@ class ForwardRecovery:
     def _is_interrupted(self) -> bool:
         """Whether nothing needs the call to succeed any more."""
         step = self._step
-        if step.withdrawn or step.caller_left:
+        if step.scheduling.cancelled_by_client or step.client.run_has_ended:
             return True
-        if step.irreversible and step.stray_attempt and self._tool.repeatable:
+        if step.irreversible and step.forward.has_unanswered_attempt and self._tool.repeatable:
             # Its outcome decides whether the saga may roll back, and a retry is the surest way to learn that.
-            return step.stopped and step.orphaned
+            return step.scheduling.stopped_by_rollback and step.client.orphaned
         is_cancelled = step.irreversible and self._ledger.is_cancelled_before_pivot
-        return step.stopped or is_cancelled
+        return step.scheduling.stopped_by_rollback or is_cancelled
 
     # The end.
 
     async def _conclude(self, fault: _AttemptFault) -> None:
         """Record the outcome of a call that gets no further attempt."""
         step = self._step
-        if not step.stray_attempt:
+        if not step.forward.has_unanswered_attempt:
             _record_no_effect(step, fault)
             return
 
         # A stopped step needs no probe here: its undo follows, or the rollback probes it if it is irreversible.
-        has_answer = self._probed is not None and not step.probe_unavailable
-        if self._tool.probe is not None and not has_answer and not step.stopped:
+        has_answer = self._probed is not None and not step.forward.probe_unavailable
+        if self._tool.probe is not None and not has_answer and not step.scheduling.stopped_by_rollback:
             # After a permanent error, an object that has the intended value may well be somebody else's work.
             self._probed = await call_probe(step, recovering=fault.kind is not FaultKind.PERMANENT)
 
         if fault.cause is CauseKind.REFUSED:
-            step.fail(Outcome.UNKNOWN, CauseKind.UNAVAILABLE, f"{fault.message}; an earlier attempt may take effect")
+            step.fail(
+                CallOutcome.UNKNOWN, CauseKind.UNAVAILABLE, f"{fault.message}; an earlier attempt may take effect"
+            )
         else:
-            step.fail(Outcome.UNKNOWN, fault.cause, fault.message)
+            step.fail(CallOutcome.UNKNOWN, fault.cause, fault.message)
         if self._probed is not None:
             record_probe(step, self._probed, unanswered_since=self._may_land_until - self._tool.late_window)
         # The caller can't continue without a result, so a call that has landed without one has to be undone.
-        if step.outcome is Outcome.DONE and step.result is None:
-            step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
+        if step.forward.outcome is CallOutcome.DONE and step.forward.result is None:
+            step.fail(CallOutcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
 
 
-def _record_answer(step: Step, output: StepOutput) -> None:
-    """Record the outcome of a call that has answered, or that it is pending."""
-    # ``Step.fail`` would set this. But an attempt that has answered is no stray, even if its outcome is unknown.
-    had_stray_attempt = step.stray_attempt
-    failure = output.failure
-    if output.pending is not None:
-        step.wait_for(output.pending)
-    elif failure is not None:
-        step.fail(Outcome.UNKNOWN if had_stray_attempt else failure.outcome, failure.kind, failure.message)
-        step.partly_done = failure.partly_done
-    else:
-        step.outcome = Outcome.DONE
-    step.result = output.result
-    step.snapshot = output.snapshot or step.snapshot
-    step.stray_attempt = had_stray_attempt
-
-
-def _record_no_effect(step: Step, fault: _AttemptFault) -> None:
-    """Record the failure of a call none of whose attempts has had an effect, or can still have one."""
-    if fault.answer is not None:
-        _record_answer(step, fault.answer)
+def _record_no_effect(step: SagaStep, fault: _AttemptFault) -> None:
+    """Record the failure of a call whose attempts had no effect, and can no longer have one."""
+    if fault.output is not None:
+        step.record_response(fault.output)
         return
-    step.fail(Outcome.REFUSED, fault.cause, fault.message)
-    # The tool's code has not reached the provider, so this try does not use up an approval.
-    step.not_called = fault.not_called
+    step.fail(CallOutcome.REFUSED, fault.cause, fault.message, not_called=fault.not_called)
 
 
-def record_probe(step: Step, probed: ProbeOutput, *, unanswered_since: datetime) -> None:
+def record_probe(step: SagaStep, probed: ProbeOutput, *, unanswered_since: datetime) -> None:
     """Record what the last probe says of a call whose outcome is unknown.
 
     If the probe finds the effect, the step is done. But "not landed" does not make the step refused: a request can
@@ -503,13 +505,12 @@ def record_probe(step: Step, probed: ProbeOutput, *, unanswered_since: datetime)
     - An irreversible step stays unknown too, and ``probe_pivot`` watches it until its request can no longer arrive.
     """
     if probed.answer is ProbeAnswer.LANDED:
-        step.outcome = Outcome.DONE
-        step.failure = None
+        step.forward.succeed(step.forward.result)
     elif step.irreversible and probed.failure:
         # The provider says that the call has failed for good.
-        step.outcome = Outcome.REFUSED
+        step.forward.revise_outcome(CallOutcome.REFUSED)
     elif step.irreversible and step.call.reference is None:
-        # A probe that works, and yet can't tell, will know no more later. Such a step gets no watch: a person decides.
-        # Nor does a call with a reference, which its provider has accepted as pending, and may finish at any time.
-        can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.probe_unavailable
-        step.watched_since = unanswered_since if can_tell_later else None
+        # A working probe that can't tell won't know more later, so the step needs an operator instead of a watch. A
+        # call with a reference gets no watch either: it is pending, and may finish at any time.
+        can_tell_later = probed.answer is ProbeAnswer.NOT_LANDED or probed.too_early or step.forward.probe_unavailable
+        step.undo.watch_from(unanswered_since if can_tell_later else None)

@@ -1,6 +1,6 @@
 """The saga's ledger: what the parts of the executor share while the saga runs.
 
-The step runner, the rollback and the undos all work on one ``Ledger``. A workflow that finishes another workflow's
+The step runner, the rollback and the undos all work on one ``SagaLedger``. A workflow that finishes another workflow's
 rollback builds its own ledger from the recorded steps, and so runs the same undos.
 """
 
@@ -12,24 +12,25 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
-from countermand.saga.execution.journal import Journal, repeated_steps, slim
-from countermand.saga.execution.step import Step, Wait
+from countermand.saga.execution.audit_journal import AuditJournal
+from countermand.saga.execution.size_limits import repeated_steps, slim
+from countermand.saga.execution.step import PollSchedule, SagaStep
 from countermand.saga.execution.step_locks import StepLocks
-from countermand.saga.history.requests import publish_state
 from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.history.temporal_queries import publish_state
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.ids import REQUEST
-from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
+from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import (
     UNFINISHED,
-    Cause,
     CauseKind,
-    Compensation,
+    CompensationStatus,
     PendingStep,
+    RollbackCause,
     SagaReport,
     SagaState,
 )
-from countermand.saga.model.types import Effect, JsonObject, Outcome, Principal, SagaOptions
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, Principal, SagaOptions
 
 _RECORD_BYTES = 128_000
 """The record's budget for arguments and results. The append activity reads the rest from the history."""
@@ -50,11 +51,11 @@ _MAX_HINTS = 200
 """How many hints (completions with status ``changed``) a workflow accepts, so that they can't fill its history."""
 
 
-class Ledger:
+class SagaLedger:
     """A saga's steps in the order of their start, its state, and the cause that failed it.
 
     Args:
-        saga_id: The saga's id; every idempotency key begins with it.
+        saga_id: The saga's id, from which its idempotency keys are derived.
         steps: The steps taken over from another workflow, if any.
         options: How the saga runs.
         principal: On whose behalf it runs.
@@ -64,24 +65,24 @@ class Ledger:
         failure: The first cause that has failed the saga. From then on it can only be rolled back.
         continues_kept: The saga continues a run whose earlier calls another saga has kept.
         undeclared: The tools that have run outside the saga, and that no rollback undoes.
-        answer: What a repeat of the saga's request gets.
+        response: What a repeat of the saga's request returns.
         thread: The thread or the conversation in which the saga runs.
         four_eyes: Whether a job that revokes the saga needs the confirmation of a second person.
     """
 
-    def __init__(self, saga_id: str, steps: list[Step], options: SagaOptions, principal: Principal) -> None:
+    def __init__(self, saga_id: str, steps: list[SagaStep], options: SagaOptions, principal: Principal) -> None:
         self.saga_id = saga_id
         self.steps = steps
         self.options = options
         self.principal = principal
-        self.journal = Journal(saga_id, principal)
+        self.journal = AuditJournal(saga_id, principal)
         self.locks = StepLocks()
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = None
-        self.failure: Cause | None = None
+        self.failure: RollbackCause | None = None
         self.continues_kept = False
         self.undeclared: tuple[str, ...] = ()
-        self.answer: JsonObject = {}
+        self.response: JsonObject = {}
         self.thread = ""
         self.four_eyes = False
         self._entered: datetime | None = None
@@ -91,15 +92,21 @@ class Ledger:
     @property
     def pending(self) -> tuple[PendingStep, ...]:
         """The calls and undos that the saga waits for."""
-        # An undo that is overdue keeps its wait, only to accept a late completion.
-        waits = [step.wait.pending for step in self.steps if step.wait and step.compensation is not Compensation.FAILED]
-        recoveries = [step.recovery for step in self.steps if step.recovery]
+        # An undo that is overdue keeps its poll schedule, only to accept a late completion.
+        waits = [
+            step.polling.pending
+            for step in self.steps
+            if step.polling and step.undo.status is not CompensationStatus.FAILED
+        ]
+        recoveries = [step.forward.recovery for step in self.steps if step.forward.recovery]
         return (*waits, *recoveries)
 
     @property
     def pivoted(self) -> bool:
         """Whether an irreversible step had, or may have had, its effect: from then on the saga only goes forward."""
-        return any(step.irreversible and step.outcome in {Outcome.DONE, Outcome.UNKNOWN} for step in self.steps)
+        return any(
+            step.irreversible and step.forward.outcome in {CallOutcome.DONE, CallOutcome.UNKNOWN} for step in self.steps
+        )
 
     @property
     def is_cancelled_before_pivot(self) -> bool:
@@ -109,7 +116,7 @@ class Ledger:
         """
         return not self.pivoted and workflow.cancellation_reason() is not None
 
-    def fail(self, cause: Cause) -> SagaFailed:
+    def fail(self, cause: RollbackCause) -> SagaFailed:
         """Fail the saga: it takes no further steps and can only be rolled back. The first cause is kept.
 
         Returns:
@@ -119,15 +126,26 @@ class Ledger:
             self.failure = cause.model_copy(update={"undeclared": self.undeclared or cause.undeclared})
         return SagaFailed(self.failure)
 
+    def keep(self, finished: Sequence[SagaStep], cause: RollbackCause) -> None:
+        """Record that these steps stay in effect, although the saga failed with this cause."""
+        self.failure = cause.model_copy(update={"kept": True})
+        for step in finished:
+            step.undo.keep_effect()
+
+    def add_orphans(self, orphans: list[SagaStep]) -> None:
+        """Take over the steps that runs before a reset made, and that this run did not repeat."""
+        self.journal.record_recovered_steps(orphans)
+        self.steps = sorted([*self.steps, *orphans], key=lambda step: step.no)
+
     def enter(self, state: SagaState) -> None:
-        """Change the saga's state, publish it in the search attributes, and count an ending in the metrics."""
+        """Change the saga's state, publish it in the search attributes, and count a final state in the metrics."""
         self.state = state
         self._entered = workflow.now()
         publish_state(self.options, state, self.principal)
         if state is SagaState.COMPENSATING:
             self._rollback_began = workflow.now()
         elif state not in UNFINISHED:
-            measure_ending(state, self._rollback_began)
+            record_saga_metrics(state, self._rollback_began)
 
     async def close(self, report: SagaReport) -> None:
         """Write the audit entries so far, and the saga's record."""
@@ -135,12 +153,14 @@ class Ledger:
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
         """Build the saga's record, or return None if the saga only read or committed no effect."""
-        # A ``repeated`` step only has the result of an earlier call (``once_per``), so no revocation may undo it.
-        effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
+        # A duplicate step only has the result of an earlier call (``once_per``), so no revocation may undo it.
+        effects = [
+            step for step in self.steps if step.tool.effect is not EffectKind.READ and not step.once_per.is_duplicate
+        ]
         if not effects:
             return None
         # A ``once_per`` claim needs a record even without an effect, because the claim is deleted with the record.
-        leaves_something = any(step.may_be_in_effect or step.claims for step in effects)
+        leaves_something = any(step.may_be_in_effect or step.once_per.claims for step in effects)
         if report.state is SagaState.COMMITTED and not leaves_something:
             return None
 
@@ -158,36 +178,40 @@ class Ledger:
             decided=self._entered or workflow.now(),
             options=self.options,
             request=workflow.memo_value(REQUEST, ""),
-            answer=self.answer,
+            answer=self.response,
             repeated=repeated_steps(self.steps),
             thread=self.thread,
             four_eyes=self.four_eyes,
         )
 
-    def _failed_tool(self, cause: Cause) -> str | None:
+    def _failed_tool(self, cause: RollbackCause) -> str | None:
         """The name of the tool whose call has caused the rollback, if any has."""
         if cause.step_no:
             failed = [step for step in self.steps if step.no == cause.step_no]
         elif cause.kind in _GIVING_UP:
             # An agent that gives up after a refusal names no step, so the last call that failed by itself is blamed.
-            failed = [step for step in self.steps if step.failure and step.failure.kind is not CauseKind.CANCELLED]
+            failed = [
+                step
+                for step in self.steps
+                if step.forward.failure and step.forward.failure.kind is not CauseKind.CANCELLED
+            ]
         else:
             return None
         return failed[-1].tool.name if failed else None
 
 
-# A *completion* is the report, by a webhook or an operator, that a pending call or undo has ended. A *hint* is a
-# completion that only asks for a poll now. Whichever workflow waits for the step takes them.
+# A webhook or an operator sends a ``StepCompletion`` to whichever workflow waits for the pending call or undo. One with
+# the status ``changed`` is only a hint to poll now.
 
 
-def check_signature(completion: Completion, approver: str) -> None:
+def check_signature(completion: StepCompletion, approver: str) -> None:
     """Raise ``ApplicationError`` unless a completion is signed as its saga requires. A hint decides nothing."""
     is_hint = completion.status == "changed"
     if not is_hint and not is_signed(completion.signed_content(), completion.signature, approver):
         raise ApplicationError(f"{NOT_SIGNED} 'countermand saga complete'", type=INVALID, non_retryable=True)
 
 
-def check_reference(completion: Completion, reference: str | None) -> None:
+def check_reference(completion: StepCompletion, reference: str | None) -> None:
     """Raise ``ApplicationError`` if a completion's provider reference differs from its step's."""
     if reference is None or completion.reference is None:
         return
@@ -199,7 +223,7 @@ def check_reference(completion: Completion, reference: str | None) -> None:
 class CompletionHandler:
     """Handles the update ``countermand.complete``, which reports on a pending call or undo."""
 
-    def __init__(self, steps: Callable[[], Sequence[Step]], approver: str) -> None:
+    def __init__(self, steps: Callable[[], Sequence[SagaStep]], approver: str) -> None:
         self._steps = steps
         self._approver = approver
         self._hints = 0
@@ -208,28 +232,27 @@ class CompletionHandler:
         """Serve the update from now on."""
         workflow.set_update_handler(COMPLETE, self._complete, validator=self._check)
 
-    def _complete(self, delivery: Delivery) -> bool:
-        """Hand a completion to the step's wait, which wakes the task that acts on it."""
-        step, wait = self._awaiting(delivery.completion)
-        if delivery.completion.status == "changed":
-            wait.hinted = True
+    def _complete(self, received: ValidatedCompletion) -> bool:
+        """Hand a completion to the step's poll schedule, which wakes the task that acts on it."""
+        step, wait = self._awaiting(received.completion)
+        if received.completion.status == "changed":
+            wait.poll_now()
             self._hints += 1
         else:
-            wait.delivery = delivery
-            wait.listening = False
+            wait.complete(received)
         if wait.pending.undo:
-            # An undo that was overdue has failed, and is left to a person. This makes the workflow take it up again.
-            step.compensation = Compensation.PENDING
+            # An overdue undo is marked as failed. Rescheduling it makes the workflow process the completion.
+            step.undo.schedule()
         return True
 
-    def _check(self, delivery: Delivery) -> None:
+    def _check(self, received: ValidatedCompletion) -> None:
         """The update's validator. A completion that it rejects leaves no event in the history."""
-        check_signature(delivery.completion, self._approver)
-        _, wait = self._awaiting(delivery.completion)
-        check_reference(delivery.completion, wait.pending.reference)
+        check_signature(received.completion, self._approver)
+        _, wait = self._awaiting(received.completion)
+        check_reference(received.completion, wait.pending.reference)
 
-    def _awaiting(self, completion: Completion) -> tuple[Step, Wait]:
-        """The step that waits for a completion, and its wait.
+    def _awaiting(self, completion: StepCompletion) -> tuple[SagaStep, PollSchedule]:
+        """The step that waits for a completion, and its poll schedule.
 
         Raises:
             ApplicationError: ``NOT_YET`` if the sender should try again, and otherwise ``NOT_AWAITED``.
@@ -240,16 +263,16 @@ class CompletionHandler:
         if step is None or is_excess_hint:
             raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
 
-        wait = step.wait
+        wait = step.polling
         # A call and its undo have different keys, so a late completion of the call can't end the wait for its undo.
         if wait is not None and wait.listening and wait.pending.key == completion.key:
             return step, wait
 
-        # A webhook can arrive before the answer that says "pending", or during a poll.
+        # A webhook can arrive before the "pending" response, or during a poll.
         if completion.undo:
-            is_busy = step.compensation is Compensation.PENDING
+            is_busy = step.undo.status is CompensationStatus.PENDING
         else:
-            is_busy = step.task is not None and not step.task.done()
+            is_busy = step.scheduling.task is not None and not step.scheduling.task.done()
         if is_busy:
             raise ApplicationError("its step is busy", type=NOT_YET)
         raise ApplicationError("its step does not wait for it", type=NOT_AWAITED)
@@ -258,7 +281,7 @@ class CompletionHandler:
 # The metrics of sagas, by Temporal's meter, which records nothing while a history is replayed.
 
 
-def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:
+def record_saga_metrics(state: SagaState, rollback_began: datetime | None) -> None:
     """Count a saga that has ended, and measure its rollback."""
     meter = workflow.metric_meter().with_additional_attributes({"state": state})
     meter.create_counter("countermand_sagas", "Sagas that have ended, by state.").add(1)
@@ -267,7 +290,7 @@ def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:
         rollback.record(workflow.now() - rollback_began)
 
 
-def count_undo(step: Step) -> None:
+def count_undo(step: SagaStep) -> None:
     """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it will be retried."""
     undos = workflow.metric_meter().create_counter("countermand_undos", "Undos that have ended, by tool and outcome.")
-    undos.add(1, {"tool": step.tool.name, "outcome": step.compensation})
+    undos.add(1, {"tool": step.tool.name, "outcome": step.undo.status})

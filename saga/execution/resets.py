@@ -1,6 +1,6 @@
-"""Resets: an operator sets a workflow back, and it continues as another run of the same id.
+"""Resets: an operator rewinds a workflow, and it continues as another run of the same id.
 
-A reset sets back the saga's ledger, but not the world. Say the first run has booked a hotel as step 2, and is reset to
+A reset rewinds the saga's ledger, but not its effects. Say the first run booked a hotel as step 2, and is reset to
 just after step 1. The new run does not know of that booking:
 
 - If it books the same hotel as step 2, it uses the same key, and the call counts as a retry.
@@ -16,17 +16,17 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.execution.journal import same_call, slim
-from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.size_limits import same_call, slim
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.runs import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
 from countermand.saga.model.ids import RECOVER
-from countermand.saga.model.in_workflow import recorded_answer
-from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.retries import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
+from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.model.workflow_helpers import recorded_flag
 
 
 def first_reached_after_reset(point: str) -> bool:
@@ -36,10 +36,10 @@ def first_reached_after_reset(point: str) -> bool:
     """
     info = workflow.info()
     was_reset = info.run_id != info.original_execution_run_id
-    return recorded_answer(f"reset: {point}", answer=was_reset)
+    return recorded_flag(f"reset: {point}", value=was_reset)
 
 
-async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause | None:
+async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> RollbackCause | None:
     """Return why a saga that was reset conflicts with its earlier runs; None if it can continue.
 
     An earlier run may have begun to undo a step that this run counts as done, or is about to call. And where this run
@@ -49,10 +49,10 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
     Args:
         ledger: The ledger of this run.
         before: The number of the step that is about to run; None if all steps count. If an earlier run made the same
-            call, that may still land, so this also marks the step as having a stray attempt.
+            call, that may still land, so this also marks the step as having an unanswered attempt.
     """
     recorded = await _steps_recorded_by_all_runs(ledger.saga_id)
-    undone = {step.no for step in recorded if step.compensation is not Compensation.NONE}
+    undone = {step.no for step in recorded if step.undo.status is not CompensationStatus.NONE}
 
     relied_on = ledger.steps
     if before is not None:
@@ -61,10 +61,10 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
         if next_step.no in undone:
             return _conflict(next_step, "undone before the workflow was reset")
         if any(earlier.may_be_in_effect and same_call(earlier, next_step) for earlier in recorded):
-            next_step.stray_attempt = True
+            next_step.forward.record_unanswered_attempt()
 
     for step in relied_on:
-        counts_as_done = step.may_be_in_effect and step.outcome is Outcome.DONE
+        counts_as_done = step.may_be_in_effect and step.forward.outcome is CallOutcome.DONE
         if counts_as_done and step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
 
@@ -75,7 +75,7 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
     return None
 
 
-async def orphaned_steps(ledger: Ledger) -> list[Step]:
+async def orphaned_steps(ledger: SagaLedger) -> list[SagaStep]:
     """The steps of earlier runs that may be in effect and are missing from this run's ledger."""
     return _missing(await _steps_recorded_by_all_runs(ledger.saga_id), ledger)
 
@@ -97,9 +97,9 @@ async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
 
 def _with_undo_begun(step: RecordedStep) -> RecordedStep:
     """The step with an undo under way, unless it has one already. This stands for a recovery that is running."""
-    if step.compensation is not Compensation.NONE:
+    if step.compensation is not CompensationStatus.NONE:
         return step
-    return step.model_copy(update={"compensation": Compensation.PENDING})
+    return step.model_copy(update={"compensation": CompensationStatus.PENDING})
 
 
 @activity.defn(name="newest_run")
@@ -120,7 +120,7 @@ async def reset_since(workflow_id: str, run_id: str) -> bool:
     return newest not in {None, run_id}
 
 
-async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
+async def _steps_recorded_by_all_runs(saga_id: str) -> list[SagaStep]:
     """Read the saga's steps from the histories of all its runs, this one included."""
     # Retried without a limit: the saga can neither continue nor be undone without the answer.
     recorded = await workflow.execute_activity(
@@ -131,20 +131,20 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
     )
     # This run numbers its undos itself.
-    return [Step.of(step.model_copy(update={"undo_no": None}), served_tools()) for step in recorded]
+    return [SagaStep.of(step.model_copy(update={"undo_no": None}), served_tools()) for step in recorded]
 
 
-def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:
+def _missing(recorded: list[SagaStep], ledger: SagaLedger) -> list[SagaStep]:
     """The recorded steps that may be in effect and that this run's ledger lacks."""
     # A step that was refused in this run does not account for the same call of an earlier run, which may have landed.
-    own = [step for step in ledger.steps if step.outcome is not Outcome.REFUSED]
+    own = [step for step in ledger.steps if step.forward.outcome is not CallOutcome.REFUSED]
     in_effect = [step for step in recorded if not step.leaves_no_effect]
 
-    def is_repeated(step: Step) -> bool:
+    def is_repeated(step: SagaStep) -> bool:
         return any(same_call(step, other) for other in own)
 
     return [step for step in in_effect if not is_repeated(step)]
 
 
-def _conflict(step: Step, why: str) -> Cause:
-    return Cause(kind=CauseKind.TERMINATED, step_no=step.no, message=f"{step.tool.name}: {why}")
+def _conflict(step: SagaStep, why: str) -> RollbackCause:
+    return RollbackCause(kind=CauseKind.TERMINATED, step_no=step.no, message=f"{step.tool.name}: {why}")

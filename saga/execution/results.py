@@ -1,7 +1,7 @@
 """Converts what a tool returns or raises into payloads for the history, and reads such payloads back.
 
 A call has had its effect by the time that its result turns out to be too large, or not to be JSON. That must not look
-like an error to retry. The activity answers with a failure and the placeholder ``UNRECORDED`` instead, so that the saga
+like an error to retry. The activity returns a failure and the placeholder ``UNRECORDED`` instead, so that the saga
 knows of the effect and undoes it.
 """
 
@@ -12,13 +12,11 @@ from temporalio import activity
 
 from countermand.saga.model.activity_inputs import CallFailure
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, SEARCHED_CHARACTERS, json_bytes, over_limit
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, Outcome, Snapshot
-from countermand.saga.model.values import (
+from countermand.saga.model.serialization import (
     UNRECORDED,
     check_result,
     load,
@@ -27,17 +25,19 @@ from countermand.saga.model.values import (
     well_formed,
     well_formed_texts,
 )
-from countermand.saga.model.wording import as_one_line, for_developer
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, SEARCHED_CHARACTERS, json_bytes, over_limit
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import JSON_OBJECT, CallOutcome, EffectKind, JsonObject, ObjectSnapshot
 
 _LOGGED_CHARACTERS = 20_000
 
 
-class Unrecordable(ValueError):
+class UnserializableResult(ValueError):
     """A result can't be stored in a payload, or could not be read back. A retry would change nothing."""
 
 
 def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
-    """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
+    """Convert a result to well-formed JSON within the size limits. Raises ``UnserializableResult``."""
     try:
         if type(result) is not tool.result:
             # When the payload is read back, a subclass's further fields would look like fields that the tool has lost.
@@ -46,18 +46,18 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
         payload = JSON_OBJECT.validate_python(well_formed_texts(fields))
         check_result(result, payload)
     except ValueError as error:
-        raise Unrecordable(f"its result can't be kept: {as_one_line(error)}") from error
+        raise UnserializableResult(f"its result can't be kept: {as_one_line(error)}") from error
 
     size = json_bytes(payload)
     why = over_limit("result", size, tool.execution.max_bytes)
     if why is None and activity.client().data_converter.external_storage is None:
         why = over_limit("result", size, LARGEST_MAX_BYTES, "without an external storage")
     if why is not None:
-        raise Unrecordable(why)
+        raise UnserializableResult(why)
     return payload
 
 
-def recordable_snapshot(snapshot: Snapshot) -> Snapshot:
+def recordable_snapshot(snapshot: ObjectSnapshot) -> ObjectSnapshot:
     """Return a snapshot, or raise ``ToolRefused`` unless a payload can hold it exactly, as an undo needs it."""
     fields = snapshot.model_dump()
     why = over_limit("object", json_bytes(fields), MAX_BYTES, "choose fewer with fields=") or violation(fields)
@@ -66,35 +66,35 @@ def recordable_snapshot(snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def failure_of(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unrecordable) -> CallFailure:
+def failure_of(tool: ToolSpec, error: PartlyDone | PresumedRefusal | UnserializableResult) -> CallFailure:
     """Convert the error of a call that has ended into a ``CallFailure``. Its outcome ``unknown`` makes the undo run.
 
     Its kind says what follows that undo::
 
-        PresumedRefusal      refused    an error that the tool has not declared as a refusal; the saga continues
-        PartlyDone           refused    the call had a known part of its effect; the saga continues without that part
-        AtLeastPartlyDone    unknown    the rest of the call may have had its effect too, or may still have it
-        Unrecordable         limit      the call was complete, but the caller can't get its result
+        PresumedRefusal         refused    an error that the tool has not declared as a refusal; the saga continues
+        PartlyDone              refused    the call had a known part of its effect; the saga continues without that part
+        AtLeastPartlyDone       unknown    the rest of the call may have had its effect too, or may still have it
+        UnserializableResult    limit      the call was complete, but the caller can't get its result
     """
     message = masked_refusal(well_formed(str(error)[:SEARCHED_CHARACTERS]))
     if isinstance(error, PresumedRefusal):
         # The call probably had no effect. An undo by key is harmless if that is true, and so is one that compares the
         # object with its earlier value. These run as a precaution.
         can_undo_safely = tool.undo is not None and (tool.undoes_by_key or tool.is_restorable)
-        outcome = Outcome.UNKNOWN if can_undo_safely else Outcome.REFUSED
+        outcome = CallOutcome.UNKNOWN if can_undo_safely else CallOutcome.REFUSED
         return CallFailure(message=message, outcome=outcome, busy=error.busy, retry_after=error.retry_after)
 
-    if isinstance(error, Unrecordable):
+    if isinstance(error, UnserializableResult):
         kind = CauseKind.LIMIT
     elif isinstance(error, AtLeastPartlyDone):
         kind = CauseKind.UNKNOWN
     else:
         kind = CauseKind.REFUSED
-    outcome = Outcome.REFUSED if tool.effect is Effect.READ else Outcome.UNKNOWN
+    outcome = CallOutcome.REFUSED if tool.effect is EffectKind.READ else CallOutcome.UNKNOWN
     return CallFailure(message=message, outcome=outcome, kind=kind)
 
 
-def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unrecordable) -> JsonObject | None:
+def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | UnserializableResult) -> JsonObject | None:
     """What the undo of a failed call gets as the call's result.
 
     Any result, even ``UNRECORDED``, says that the call has had an effect. The saga then doubts an undo that finds
@@ -102,14 +102,14 @@ def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unreco
     """
     if isinstance(error, PresumedRefusal):
         return None
-    if isinstance(error, Unrecordable):
+    if isinstance(error, UnserializableResult):
         return UNRECORDED
     if not isinstance(error.result, BaseModel):
         # An undo that has no key needs a real result. Given None, it first asks the probe for one.
         return UNRECORDED if tool.undoes_by_key else None
     try:
         return result_payload(tool, error.result)
-    except Unrecordable:
+    except UnserializableResult:
         return UNRECORDED
 
 

@@ -9,9 +9,8 @@ caller waits only for the undos that can run now. Say the undo of step 2 meets a
 
 The saga is then ``compensating``, and ``hold_residuals`` hands both steps to a workflow that retries them.
 
-A saga whose *pivot*, its first irreversible step, may have had its effect is not undone at all. If it is unknown
-whether that call has landed, the saga *watches* it: ``probe_pivot`` asks its probe until the request can no longer
-arrive. A *check* repeats the undo of any other call that got no answer, for the same reason (``step.py``).
+A saga whose pivot may have taken effect is not rolled back. If that call's outcome is unknown, ``probe_pivot`` probes
+it until its request can no longer arrive. Other unanswered calls are undone and then rechecked (``step.py``).
 """
 
 from contextlib import suppress
@@ -20,19 +19,19 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
 
-from countermand.saga.execution.activity_calls import call_probe
+from countermand.saga.execution.activity_scheduling import call_probe
 from countermand.saga.execution.forward_recovery import record_probe
-from countermand.saga.execution.journal import slim
-from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
-from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.residuals_workflow import ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.size_limits import slim
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import rollback_state, undo_step, waiting_undos
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput
+from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.retries import SHORT_WAIT
-from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
+from countermand.saga.model.reports import CauseKind, SagaState
+from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 
 _FORBID_COMMIT = {CauseKind.BUG, CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
 """A saga that has stopped for one of these causes never counts as committed, even if all its steps are done.
@@ -41,13 +40,13 @@ With these causes its own code or its policy has objected. A cancel or a termina
 """
 
 
-async def roll_back(ledger: Ledger) -> None:
+async def roll_back(ledger: SagaLedger) -> None:
     """Undo a saga. Past its pivot, where nothing may be undone, end it as committed or as needing attention."""
     orphans = await _find_outcomes(ledger)
     await _undo_unless_pivoted(ledger, orphans)
 
 
-async def keep_finished(ledger: Ledger) -> None:
+async def keep_finished(ledger: SagaLedger) -> None:
     """End a saga whose finished calls stay in effect. Any other call is undone, or becomes a residual.
 
     Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
@@ -62,20 +61,18 @@ async def keep_finished(ledger: Ledger) -> None:
         await _undo_unless_pivoted(ledger, orphans)
         return
 
-    ledger.failure = ledger.failure.model_copy(update={"kept": True})
-    for step in finished:
-        step.stays = True
+    ledger.keep(finished, ledger.failure)
     for step in ledger.steps:
         if step.is_residual and step.irreversible and _awaits_probe(step, ledger):
             # For an irreversible step, this means that ``probe_pivot`` has yet to find its outcome.
-            step.compensation = Compensation.PENDING
+            step.undo.schedule()
 
     await undo_in_reverse(ledger)
     state = rollback_state(ledger.steps, revoked=False)
     ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
 
 
-async def _find_outcomes(ledger: Ledger) -> list[Step]:
+async def _find_outcomes(ledger: SagaLedger) -> list[SagaStep]:
     """Stop the running steps, and probe the irreversible steps, whose outcomes decide whether anything is undone.
 
     Returns:
@@ -83,26 +80,25 @@ async def _find_outcomes(ledger: Ledger) -> list[Step]:
     """
     await _stop(ledger.steps)
 
-    orphans: list[Step] = []
+    orphans: list[SagaStep] = []
     if first_reached_after_reset("rollback"):
         orphans = await orphaned_steps(ledger)
-    ledger.journal.record_recovered_steps(orphans)
-    ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
+    ledger.add_orphans(orphans)
 
     for step in ledger.steps:
-        if not step.irreversible or step.outcome is not Outcome.UNKNOWN:
+        if not step.irreversible or step.forward.outcome is not CallOutcome.UNKNOWN:
             continue
         # A probe would take a call that is partly done for a complete one. A watched call has been probed already.
-        if step.partly_done or step.watched_since or step.tool.probe is None:
+        if step.forward.partly_done or step.undo.watched_since or step.tool.probe is None:
             continue
         began = workflow.now()
         record_probe(step, await _probe_while_it_may_lag(step), unanswered_since=began)
         # If the probe says that the call is pending, the rollback does not wait for it.
-        step.wait = None
+        step.stop_polling()
     return orphans
 
 
-async def _probe_while_it_may_lag(step: Step) -> ProbeOutput:
+async def _probe_while_it_may_lag(step: SagaStep) -> ProbeOutput:
     """Probe an irreversible call for a few seconds, since no undo could remove an effect that shows a moment later."""
     until = workflow.now() + min(step.tool.lag_window, SHORT_WAIT)
     probed = await call_probe(step)
@@ -112,7 +108,7 @@ async def _probe_while_it_may_lag(step: Step) -> ProbeOutput:
     return probed
 
 
-async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:
+async def _undo_unless_pivoted(ledger: SagaLedger, orphans: list[SagaStep]) -> None:
     """Undo all steps if the saga is before its pivot. Otherwise undo nothing, and only choose the saga's state."""
     if not ledger.pivoted:
         await undo_all_steps(ledger)
@@ -123,35 +119,35 @@ async def _undo_unless_pivoted(ledger: Ledger, orphans: list[Step]) -> None:
     if all(_awaits_probe(pivot, ledger) for pivot in pivots):
         # No irreversible call is known to have landed. ``probe_pivot`` finds out whether these undos may run.
         for step in in_effect:
-            step.compensation = Compensation.PENDING
+            step.undo.schedule()
         ledger.enter(SagaState.COMPENSATING)
         return
 
     for pivot in pivots:
-        if pivot.watched_since:
-            # Nothing is undone either way. But the watch continues, so no person has to find out whether it landed.
-            pivot.compensation = Compensation.PENDING
-    # An orphan is an effect that this run has not chosen, so a person has to look at it.
+        if pivot.undo.watched_since:
+            # Nothing is undone either way. But the watch continues, so no operator has to find out whether it landed.
+            pivot.undo.schedule()
+    # An orphan is an effect that this run did not choose, so it needs an operator.
     is_committed = not orphans and _is_complete(ledger)
     ledger.enter(SagaState.COMMITTED if is_committed else SagaState.NEEDS_ATTENTION)
 
 
-def _awaits_probe(step: Step, ledger: Ledger) -> bool:
+def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
     """Whether a later probe can still tell a call's outcome.
 
     This is never true of a call that its provider has accepted as pending. That call may finish at any time, so "not
     landed" would prove nothing.
     """
     was_pending = step.call.reference is not None
-    if step.outcome is not Outcome.UNKNOWN or was_pending:
+    if step.forward.outcome is not CallOutcome.UNKNOWN or was_pending:
         return False
-    is_watched = step.watched_since is not None
+    is_watched = step.undo.watched_since is not None
     # A probe that could not reach its provider is retried in the background, for the duration ``heal_for``.
-    is_probe_retried = step.probe_unavailable and bool(ledger.options.heal_for)
+    is_probe_retried = step.forward.probe_unavailable and bool(ledger.options.heal_for)
     return is_watched or is_probe_retried
 
 
-def _is_complete(ledger: Ledger) -> bool:
+def _is_complete(ledger: SagaLedger) -> bool:
     """Whether a saga that was stopped after its pivot counts as committed all the same.
 
     Only a fixed plan can, for example if it is cancelled just after its last email. For an agent, it is unknown which
@@ -159,13 +155,13 @@ def _is_complete(ledger: Ledger) -> bool:
     """
     if ledger.planned_irreversible is None:
         return False
-    done = [step for step in ledger.steps if step.outcome is Outcome.DONE]
-    # Unlike ``Step.irreversible``, this includes a call that ``once_per`` did not repeat, since the plan counts it.
-    irreversible_done = [step for step in done if step.tool.effect is Effect.IRREVERSIBLE]
+    done = [step for step in ledger.steps if step.forward.outcome is CallOutcome.DONE]
+    # Unlike ``SagaStep.irreversible``, this includes a call that ``once_per`` did not repeat, since the plan counts it.
+    irreversible_done = [step for step in done if step.tool.effect is EffectKind.IRREVERSIBLE]
     if len(irreversible_done) < ledger.planned_irreversible:
         return False
 
-    if any(step.outcome is Outcome.UNKNOWN and not step.leaves_no_effect for step in ledger.steps):
+    if any(step.forward.outcome is CallOutcome.UNKNOWN and not step.leaves_no_effect for step in ledger.steps):
         return False
 
     cause = ledger.failure
@@ -174,10 +170,10 @@ def _is_complete(ledger: Ledger) -> bool:
     if cause.kind in _FORBID_COMMIT:
         return False
     # The step that has failed the saga may have been found done since.
-    return all(step.outcome is Outcome.DONE for step in ledger.steps if step.no == cause.step_no)
+    return all(step.forward.outcome is CallOutcome.DONE for step in ledger.steps if step.no == cause.step_no)
 
 
-async def undo_all_steps(ledger: Ledger) -> None:
+async def undo_all_steps(ledger: SagaLedger) -> None:
     """Undo every step that can be undone, whether or not the saga is past its pivot."""
     ledger.enter(SagaState.COMPENSATING)
     await undo_in_reverse(ledger)
@@ -188,19 +184,19 @@ async def undo_all_steps(ledger: Ledger) -> None:
         ledger.enter(state)
 
 
-async def undo_in_reverse(ledger: Ledger) -> None:
+async def undo_in_reverse(ledger: SagaLedger) -> None:
     """Stop and undo the steps, the last one first. Undos behind a failing undo stay pending."""
     steps = [*ledger.steps]
     await _stop(steps)
     # Their calls leave the outbox, so that no later commit makes them.
     for step in steps:
-        step.queued = False
+        step.scheduling.dequeue()
 
     to_undo = [step for step in reversed(steps) if _needs_undo(step)]
     for step in to_undo:
-        step.compensation = Compensation.PENDING
+        step.undo.schedule()
 
-    unfinished: list[Step] = []
+    unfinished: list[SagaStep] = []
     for step in to_undo:
         is_blocked = step in waiting_undos([step, *unfinished])
         if is_blocked:
@@ -211,35 +207,39 @@ async def undo_in_reverse(ledger: Ledger) -> None:
             unfinished.append(step)
 
 
-def _needs_undo(step: Step) -> bool:
-    return step.may_be_in_effect and not step.irreversible and not step.stays
+def _needs_undo(step: SagaStep) -> bool:
+    return step.may_be_in_effect and not step.irreversible and not step.undo.keeps_effect
 
 
-async def _stop(steps: list[Step]) -> None:
+async def _stop(steps: list[SagaStep]) -> None:
     """Cancel these steps and wait for them, so that no call is still running when its undo begins.
 
     An irreversible call in flight is left to finish, because its outcome decides whether the saga is past its pivot.
     """
-    running = {step: step.task for step in steps if step.task is not None and not step.task.done()}
+    running = {
+        step: step.scheduling.task
+        for step in steps
+        if step.scheduling.task is not None and not step.scheduling.task.done()
+    }
     for step, task in running.items():
-        step.stopped = True
+        step.scheduling.stop_for_rollback()
         # A step that waits for its locks is not in flight yet.
-        if not step.irreversible or step.locking:
+        if not step.irreversible or step.scheduling.awaits_locks:
             task.cancel()
     for task in running.values():
         await workflow.wait([task])
 
     # A step that has no outcome by now has never begun to run.
     for step in steps:
-        if step.outcome is None:
+        if step.forward.outcome is None:
             step.cancel_before_call()
 
 
-async def hold_residuals(ledger: Ledger) -> None:
+async def hold_residuals(ledger: SagaLedger) -> None:
     """Hand the unfinished undos to a ``ResidualsWorkflow``, so that the saga's caller need not wait for them."""
-    # A ``repeated`` step only has the result of an earlier call (``once_per``). In its recorded form it would look
+    # A duplicate step only has the result of an earlier call (``once_per``). In its recorded form it would look
     # like that call itself, and be undone.
-    steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
+    steps = slim(step.recorded() for step in ledger.steps if not step.once_per.is_duplicate)
     keeps_calls = ledger.failure is not None and ledger.failure.kept
     residuals = ResidualsInput(
         saga_id=ledger.saga_id,

@@ -1,9 +1,9 @@
 """Takes and releases the locks of a saga's steps, in whichever workflow runs or undoes them.
 
-The locks are in tables, which other workflows keep: one for each *shard* of the lock names (``saga/locks``). A saga
+The locks are in tables, which other workflows keep: one for each shard of the lock names (``saga/locks``). A saga
 asks a table through a local activity, and gets a lock that it has to wait for by a signal::
 
-    request account:ada     answered: "waiting, behind saga run-7"
+    request account:ada     response: "waiting, behind saga run-7"
     request it again        2 s later; the activity checks that run-7 still exists
     signal: granted         run-7 has released the lock
 
@@ -24,22 +24,22 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, FailureError, is_cancelled_exception
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.execution.step import Step
-from countermand.saga.locks.service import ANSWER, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
-from countermand.saga.locks.table import Answer, Release, Request
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.locks.service import LOCK_RESPONSE, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
+from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepId, saga_id_of
-from countermand.saga.model.in_workflow import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 from countermand.saga.model.local_activities import run_local_activity
-from countermand.saga.model.locks import FIND_ACTION, Action, Earlier, lock_text
-from countermand.saga.model.reports import Compensation, LockWait
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import JsonObject, Outcome, StepContext
+from countermand.saga.model.lock_names import FIND_ACTION, OncePerLookup, OncePerStatus, lock_text
+from countermand.saga.model.reports import CompensationStatus, LockWait
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
+from countermand.saga.model.workflow_helpers import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 
 LOCK = "lock:"
 """``lock:<step_no>`` is the id of a request for locks."""
 
-_ASK_AGAIN = timedelta(seconds=2)
+_HOLDER_CHECK_INTERVAL = timedelta(seconds=2)
 """After this time, the first waiter checks that the holder still exists. The second waits twice as long, and so on.
 
 So a queue that moves gets no such requests, and one that stalls gets about as many as its first waiter sends.
@@ -54,28 +54,28 @@ _NamesByStep = dict[str, tuple[str, ...]]
 
 
 @dataclass
-class _OpenRequest:
-    """A request for locks that a step waits for, and the table's latest answer to it."""
+class _PendingLockRequest:
+    """A request for locks that a step waits for, and the table's latest response to it."""
 
     shard: str
-    request: Request
+    request: LockRequest
     step_no: int
-    answer: Answer
+    response: LockResponse
 
     @property
     def is_decided(self) -> bool:
         """Whether the request was granted, or has lost a deadlock."""
-        return self.answer.state != "waiting"
+        return self.response.state != "waiting"
 
 
 class StepLocks:
     """The locks of one workflow. Steps without locks add nothing to its history."""
 
     def __init__(self) -> None:
-        self._held: set[Step] = set()
-        self._released: set[Step] = set()
+        self._held: set[SagaStep] = set()
+        self._released: set[SagaStep] = set()
         # The requests that are being waited for, by their ids, and how many requests there have been in all.
-        self._open: dict[str, _OpenRequest] = {}
+        self._open: dict[str, _PendingLockRequest] = {}
         self._requests_made = 0
         # By shard, the id of the table that granted its first lock. A release names it, so that a lost table shows.
         self._tables: dict[str, str] = {}
@@ -85,17 +85,17 @@ class StepLocks:
     def waits(self) -> tuple[LockWait, ...]:
         """The locks that the workflow is waiting for."""
         waits: list[LockWait] = []
-        for asked in self._open.values():
-            answer = asked.answer
+        for pending in self._open.values():
+            response = pending.response
             # No lock is named until the table has answered for the first time.
-            if answer.state == "waiting" and answer.lock:
-                holder = saga_id_of(answer.behind)
+            if response.state == "waiting" and response.lock:
+                holder = saga_id_of(response.behind)
                 waits.append(
-                    LockWait(step_no=asked.step_no, lock=answer.lock, holder=holder, same_user=answer.same_user)
+                    LockWait(step_no=pending.step_no, lock=response.lock, holder=holder, same_user=response.same_user)
                 )
         return tuple(waits)
 
-    async def acquire(self, steps: Iterable[Step], within: timedelta, *, used: timedelta = timedelta()) -> None:
+    async def acquire(self, steps: Iterable[SagaStep], within: timedelta, *, used: timedelta = timedelta()) -> None:
         """Take the locks of some steps of one execution, all or none.
 
         Args:
@@ -111,18 +111,18 @@ class StepLocks:
             return
         call = wanted[0].call
         left = max(within - used, timedelta())
-        workflow.set_signal_handler(ANSWER, self._receive)
+        workflow.set_signal_handler(LOCK_RESPONSE, self._receive)
 
         request_ids: dict[str, str] = {}
         try:
             for shard, names in _by_shard(wanted).items():
                 request = _request_for(call, names, left=left, patience=within)
                 request_ids[shard] = request.id
-                answer = await self._wait(shard, request, step_no=call.step_no, within=left)
-                _check_granted(answer, call, within)
-                self._tables.setdefault(shard, answer.table)
+                response = await self._wait(shard, request, step_no=call.step_no, within=left)
+                _check_granted(response, call, within)
+                self._tables.setdefault(shard, response.table)
                 # The next shard gets only the time that this one has left over.
-                left = answer.left or timedelta()
+                left = response.left or timedelta()
         except (ToolBusy, asyncio.CancelledError):
             # This releases by request, and not by step. Say a recovery asks for the locks of a terminated saga's step,
             # and fails. A release by step would also free the locks that the saga itself took, before their undo.
@@ -133,7 +133,7 @@ class StepLocks:
         self._held.update(wanted)
         self._released.difference_update(wanted)
 
-    def release(self, steps: Iterable[Step]) -> None:
+    def release(self, steps: Iterable[SagaStep]) -> None:
         """Release the locks of some steps, whichever workflow took them, or withdraw their requests.
 
         The release is a signal, which Temporal sends only once it has stored the workflow task. So if the task that
@@ -152,29 +152,29 @@ class StepLocks:
 
     def _send_release(self, shard: str, keys: Iterable[str]) -> None:
         """Start to release the requests or steps with these ids. ``flush`` waits for that."""
-        release = Release(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
+        release = LockRelease(keys=tuple(keys), at=workflow.now(), table=self._tables.get(shard, ""))
         self._releasing.append(asyncio.create_task(_release(shard, release)))
 
-    async def _wait(self, shard: str, request: Request, *, step_no: int, within: timedelta) -> Answer:
-        """Ask for locks, and wait for the table's signal for as long as the table allows. Return the last answer.
+    async def _wait(self, shard: str, request: LockRequest, *, step_no: int, within: timedelta) -> LockResponse:
+        """Ask for locks, and wait for the table's signal for as long as the table allows. Return the last response.
 
         If the table does not answer, the wait lasts ``within``.
         """
-        asked = _OpenRequest(shard, request, step_no, Answer(request=request.id, state="waiting"))
-        self._open[request.id] = asked
+        pending = _PendingLockRequest(shard, request, step_no, LockResponse(request=request.id, state="waiting"))
+        self._open[request.id] = pending
         self._requests_made += 1
-        await self._ask(asked)
+        await self._ask(pending)
 
         # The table's clock counts, since a replay may advance this workflow's differently around a local activity.
-        left = within if asked.answer.left is None else asked.answer.left
-        while not asked.is_decided and left > timedelta():
-            await self._wait_for_grant(asked, left)
+        left = within if pending.response.left is None else pending.response.left
+        while not pending.is_decided and left > timedelta():
+            await self._wait_for_grant(pending, left)
             # The table gives more time if the lock has got another holder.
-            left = asked.answer.left or timedelta()
+            left = pending.response.left or timedelta()
         del self._open[request.id]
-        return asked.answer
+        return pending.response
 
-    async def _wait_for_grant(self, asked: _OpenRequest, within: timedelta) -> None:
+    async def _wait_for_grant(self, pending: _PendingLockRequest, within: timedelta) -> None:
         """Wait until a request is decided, for up to ``within``.
 
         The request is repeated now and then, because a holder that has ended without a release causes no signal.
@@ -182,35 +182,35 @@ class StepLocks:
         timeout = asyncio.create_task(workflow.sleep(within, summary="waits for a lock"))
 
         def is_over() -> bool:
-            return asked.is_decided or timeout.done()
+            return pending.is_decided or timeout.done()
 
         try:
             waited = timedelta()
             while not is_over():
                 # Each request adds events to the history, so the pauses of a long wait grow.
-                pause = max(_ASK_AGAIN * asked.answer.place, waited / 4)
+                pause = max(_HOLDER_CHECK_INTERVAL * pending.response.place, waited / 4)
                 waited += pause
                 await wait_until(is_over, within=pause, summary="checks the holder")
                 # This asks after the timeout too, so that a call is never refused for a holder that is gone.
-                if not asked.is_decided:
-                    await self._ask(asked)
+                if not pending.is_decided:
+                    await self._ask(pending)
         finally:
             timeout.cancel()
 
-    async def _ask(self, asked: _OpenRequest) -> None:
-        """Send a request to its table, for the first time or again, and note the answer."""
+    async def _ask(self, pending: _PendingLockRequest) -> None:
+        """Send a request to its table, for the first time or again, and record the response."""
         # A workflow that has asked for no other lock can't be in a deadlock, so the activity need not look for one.
         is_only = self._requests_made == 1
-        self._receive(await _send_request(asked.shard, asked.request, asked.step_no, is_only=is_only))
+        self._receive(await _send_request(pending.shard, pending.request, pending.step_no, is_only=is_only))
 
-    def _receive(self, answer: Answer) -> None:
-        """Note a table's answer or signal. These can cross, so an older "waiting" must not replace a decision."""
-        asked = self._open.get(answer.request)
-        if asked is not None and not asked.is_decided:
-            asked.answer = answer
+    def _receive(self, response: LockResponse) -> None:
+        """Record a table's response or signal. They can race, so an older "waiting" must not replace a decision."""
+        pending = self._open.get(response.request)
+        if pending is not None and not pending.is_decided:
+            pending.response = response
 
 
-def _by_shard(steps: Iterable[Step]) -> dict[str, _NamesByStep]:
+def _by_shard(steps: Iterable[SagaStep]) -> dict[str, _NamesByStep]:
     """Group the steps' lock names by shard and step id. Shards are sorted, so that two calls can't deadlock."""
     shards: dict[str, _NamesByStep] = {}
     for step in steps:
@@ -220,9 +220,9 @@ def _by_shard(steps: Iterable[Step]) -> dict[str, _NamesByStep]:
     return {shard: shards[shard] for shard in sorted(shards)}
 
 
-def _request_for(call: StepContext, names: _NamesByStep, *, left: timedelta, patience: timedelta) -> Request:
+def _request_for(call: StepContext, names: _NamesByStep, *, left: timedelta, patience: timedelta) -> LockRequest:
     """A new request for locks of one shard, on behalf of the saga of ``call``."""
-    return Request(
+    return LockRequest(
         id=str(workflow.uuid4()),
         owner=f"{call.saga_id}:{call.execution}",
         workflow_id=workflow.info().workflow_id,
@@ -234,18 +234,18 @@ def _request_for(call: StepContext, names: _NamesByStep, *, left: timedelta, pat
     )
 
 
-def _check_granted(answer: Answer, call: StepContext, within: timedelta) -> None:
-    """Raise ``ToolBusy`` unless the last answer to a request grants it."""
-    if answer.state == "granted":
+def _check_granted(response: LockResponse, call: StepContext, within: timedelta) -> None:
+    """Raise ``ToolBusy`` unless the last response to a request grants it."""
+    if response.state == "granted":
         return
     # Only the log names the holder. A model reads the error, and the holder may be another user's saga.
-    workflow_logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(answer.behind))
-    if answer.state == "waiting":
-        raise ToolBusy.timed_out(answer.lock, within)
-    raise ToolBusy.deadlocked(answer.lock)
+    workflow_logger.warning("Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(response.behind))
+    if response.state == "waiting":
+        raise ToolBusy.timed_out(response.lock, within)
+    raise ToolBusy.deadlocked(response.lock)
 
 
-async def _send_request(shard: str, request: Request, step_no: int, *, is_only: bool) -> Answer:
+async def _send_request(shard: str, request: LockRequest, step_no: int, *, is_only: bool) -> LockResponse:
     """Ask a table for locks. If it can't be reached, the request counts as waiting, and so is sent again later."""
     try:
         return await run_local_activity(
@@ -253,17 +253,17 @@ async def _send_request(shard: str, request: Request, step_no: int, *, is_only: 
             shard,
             request,
             is_only,
-            result_type=Answer,
+            result_type=LockResponse,
             activity_id=f"{LOCK}{step_no}",
             retry_policy=_REQUEST_RETRIES,
         )
     except FailureError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error
-        return Answer(request=request.id, state="waiting", lock=min(request.names), behind="(unknown)")
+        return LockResponse(request=request.id, state="waiting", lock=min(request.names), behind="(unknown)")
 
 
-async def _release(shard: str, release: Release) -> None:
+async def _release(shard: str, release: LockRelease) -> None:
     """Signal a release to its table's workflow. If that is closed, an activity starts it with the signal."""
     try:
         await workflow.get_external_workflow_handle(shard).signal(RELEASE_LOCKS, release)
@@ -276,42 +276,41 @@ async def _release(shard: str, release: Release) -> None:
 # ``once_per`` in a workflow: whether a call was made before, by this saga or by another.
 
 
-async def find_earlier(tool: ToolSpec, args: JsonObject, tenant: str, steps: Sequence[Step]) -> Earlier:
+async def find_once_per_status(
+    tool: ToolSpec, args: JsonObject, tenant: str, steps: Sequence[SagaStep]
+) -> OncePerStatus:
     """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
-    earlier = await _find_earlier(tool, args, tenant)
+    earlier = await _look_up_action(tool, args, tenant)
     # This saga's own steps are more recent than any record of them.
     return _among_own_steps(steps, earlier.name) or earlier
 
 
-async def claim_or_repeat(step: Step, steps: Sequence[Step]) -> None:
+async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep]) -> None:
     """Claim a step's ``once_per`` action, or give the step the earlier call's result. The step must hold its lock.
 
     Raises:
         ToolRefused: The earlier call is undecided, in doubt, or was undone just now.
     """
-    earlier = _among_own_steps(steps, step.action, before=step.no)
+    earlier = _among_own_steps(steps, step.once_per.action, before=step.no)
     if earlier is None:
-        # ``repeated`` is set already if the action was done when the call was admitted. The policy has then not judged
-        # the call, so it must never be made, and claims nothing.
-        step.claims = not step.repeated
-        claim = StepId(step.call.saga_id, step.call.execution, step.no) if step.claims else None
-        earlier = await _find_earlier(step.tool, step.args, step.call.principal.tenant, claim)
+        step.once_per.claim_unless_duplicate()
+        claim = StepId(step.call.saga_id, step.call.execution, step.no) if step.once_per.claims else None
+        earlier = await _look_up_action(step.tool, step.args, step.call.principal.tenant, claim)
 
     same = f"a call with the same {', '.join(step.tool.once_per)}"
     if earlier.state == "done":
-        step.outcome = Outcome.DONE
-        step.result = earlier.result
-        step.repeated = True
+        step.forward.succeed(earlier.result)
+        step.once_per.mark_duplicate()
     elif earlier.state == "undecided":
         raise ToolBusy(f"busy: the outcome of {same} is not known yet; try again later")
     elif earlier.state == "in_doubt":
         raise ToolRefused(f"not run, because {same} may have had its effect")
-    elif step.repeated:
+    elif step.once_per.is_duplicate:
         # The action is free again, but this call was admitted only as a repeat.
         raise ToolRefused(f"not run: {same} was undone just now; call it again")
 
 
-def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None) -> Earlier | None:
+def _among_own_steps(steps: Sequence[SagaStep], name: str, before: int | None = None) -> OncePerStatus | None:
     """The state of an action that one of the saga's own steps has claimed; None if no such step may have an effect.
 
     ``before`` is the number of the step that asks. It can't reuse the result of a later step, which a rollback
@@ -319,13 +318,13 @@ def _among_own_steps(steps: Sequence[Step], name: str, before: int | None = None
     """
     for step in steps:
         # A step that has only reused a result has no claim, and one that was refused or undone has freed the action.
-        if step.action != name or not step.claims or step.leaves_no_effect:
+        if step.once_per.action != name or not step.once_per.claims or step.leaves_no_effect:
             continue
-        is_done = step.outcome is Outcome.DONE and step.compensation is Compensation.NONE
+        is_done = step.forward.outcome is CallOutcome.DONE and step.undo.status is CompensationStatus.NONE
         is_earlier = before is None or step.no < before
         if is_done and is_earlier:
-            return Earlier(name=name, state="done", result=step.result)
-        return Earlier(name=name, state="undecided")
+            return OncePerStatus(name=name, state="done", result=step.forward.result)
+        return OncePerStatus(name=name, state="undecided")
     return None
 
 
@@ -340,13 +339,13 @@ def _digest_of_action(tool: ToolSpec, args: JsonObject) -> str:
     return digest(json.dumps(values))
 
 
-async def _find_earlier(tool: ToolSpec, args: JsonObject, tenant: str, claim: StepId | None = None) -> Earlier:
+async def _look_up_action(tool: ToolSpec, args: JsonObject, tenant: str, claim: StepId | None = None) -> OncePerStatus:
     """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
     find = partial(
         workflow.execute_activity,
         FIND_ACTION,
-        Action(tool=tool.first_name, tenant=tenant, values=_digest_of_action(tool, args), claim=claim),
-        result_type=Earlier,
+        OncePerLookup(tool=tool.first_name, tenant=tenant, values=_digest_of_action(tool, args), claim=claim),
+        result_type=OncePerStatus,
         summary=f"was {tool.name} done before?",
         start_to_close_timeout=timedelta(minutes=1),
         retry_policy=_FIND_RETRIES,

@@ -10,9 +10,8 @@ these stages, any of which may refuse the step::
 
 An unknown step fails the saga, unless its tool is allowed to fail and the step can be undone at once.
 
-A step is *stopped* by a rollback, which then also undoes it. It is *withdrawn* if its client has
-cancelled this call alone. A *pending* call was accepted by its provider, which finishes it later. ``step.py``
-explains stray attempts, watches and checks.
+A rollback stops the running steps and then undoes them. A client can also cancel a single call. ``step.py`` explains
+unanswered attempts and rechecks.
 """
 
 import asyncio
@@ -21,21 +20,21 @@ from datetime import timedelta
 
 from temporalio import workflow
 
-from countermand.saga.execution.activity_calls import call_probe, call_read
+from countermand.saga.execution.activity_scheduling import call_probe, call_read
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
-from countermand.saga.execution.journal import InFlight, too_large
-from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.size_limits import InFlightBytesLimiter, too_large
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_locks import claim_or_repeat
-from countermand.saga.execution.timers import Wait
-from countermand.saga.execution.undo import await_undo, check_inline, undo_step
+from countermand.saga.execution.timers import PollSchedule
+from countermand.saga.execution.undo import await_undo, recheck_inline, undo_step
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.locks import MAX_LOCKS
-from countermand.saga.model.pending import Delivery
-from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
-from countermand.saga.model.wording import as_time
+from countermand.saga.model.exception_formatting import as_time
+from countermand.saga.model.lock_names import MAX_LOCKS
+from countermand.saga.model.pending import ValidatedCompletion
+from countermand.saga.model.reports import CauseKind, RollbackCause
+from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 
 PARALLEL_FAILED = "not run, because a parallel step was not done"
 
@@ -43,11 +42,11 @@ PARALLEL_FAILED = "not run, because a parallel step was not done"
 class StepRunner:
     """Runs the steps of one saga; each in a separate task."""
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: SagaLedger) -> None:
         self._ledger = ledger
-        self._in_flight = InFlight()
+        self._in_flight = InFlightBytesLimiter()
 
-    async def run(self, step: Step) -> None:
+    async def run(self, step: SagaStep) -> None:
         """Run a step to its outcome. Never raises: the outcome is in the ledger."""
         has_turn = await self._wait_for_turn(step)
         if has_turn and await self._may_run(step):
@@ -56,7 +55,7 @@ class StepRunner:
         if step.leaves_no_effect:
             self._ledger.locks.release([step])
 
-    async def _wait_for_turn(self, step: Step) -> bool:
+    async def _wait_for_turn(self, step: SagaStep) -> bool:
         """Wait for a step's locks and, if it is irreversible, for parallel steps. Return whether it may continue."""
         if step.irreversible and not await self._siblings_done(step):
             step.refuse(PARALLEL_FAILED)
@@ -65,61 +64,62 @@ class StepRunner:
             return True
         return await self._lock(step)
 
-    async def _siblings_done(self, step: Step) -> bool:
+    async def _siblings_done(self, step: SagaStep) -> bool:
         """Wait for the steps that run in parallel with an irreversible step, and return whether all succeeded.
 
         If one of them failed after the irreversible call, the saga could no longer be rolled back.
         """
-        siblings: dict[Step, asyncio.Task[None]] = {}
+        siblings: dict[SagaStep, asyncio.Task[None]] = {}
         for other in self._ledger.steps:
             # Of two irreversible steps, only the later waits for the earlier. No step waits for itself.
             is_behind_step = other.irreversible and other.no >= step.no
-            if other.task is not None and not other.task.done() and not is_behind_step:
-                siblings[other] = other.task
+            if other.scheduling.task is not None and not other.scheduling.task.done() and not is_behind_step:
+                siblings[other] = other.scheduling.task
 
         for task in siblings.values():
             await task
-        all_done = all(sibling.outcome is Outcome.DONE for sibling in siblings)
-        return all_done and self._ledger.failure is None and not step.stopped
+        all_done = all(sibling.forward.outcome is CallOutcome.DONE for sibling in siblings)
+        return all_done and self._ledger.failure is None and not step.scheduling.stopped_by_rollback
 
-    async def _lock(self, step: Step) -> bool:
+    async def _lock(self, step: SagaStep) -> bool:
         """Take a step's locks, and return whether it may run. With ``once_per``, it may get an earlier result."""
         if len(step.call.locks) > MAX_LOCKS:
             step.refuse(f"not run: it needs more than {MAX_LOCKS} locks: divide it into several calls")
             return False
 
         ahead = self._steps_ahead_at_locks(step)
-        step.locking = True
-        try:
-            await workflow.wait_condition(lambda: all(other.outcome for other in ahead))
-            await self._ledger.locks.acquire([step], step.tool.execution.lock_timeout, used=step.waited_for_locks)
-            if step.tool.once_per:
-                await claim_or_repeat(step, self._ledger.steps)
-        except ToolRefused as refusal:
-            step.refuse(str(refusal))
-        except asyncio.CancelledError:
-            step.cancel_before_call()
-        else:
-            # The saga may have failed while the step waited.
-            if step.stopped or self._ledger.failure is not None:
+        with step.scheduling.awaiting_locks():
+            try:
+                await workflow.wait_condition(lambda: all(other.forward.outcome for other in ahead))
+                await self._ledger.locks.acquire(
+                    [step], step.tool.execution.lock_timeout, used=step.client_options.waited_for_locks
+                )
+                if step.tool.once_per:
+                    await claim_or_repeat(step, self._ledger.steps)
+            except ToolRefused as refusal:
+                step.refuse(str(refusal))
+            except asyncio.CancelledError:
                 step.cancel_before_call()
-        step.locking = False
-        return step.outcome is None
+            else:
+                # The saga may have failed while the step waited.
+                if step.scheduling.stopped_by_rollback or self._ledger.failure is not None:
+                    step.cancel_before_call()
+        return step.forward.outcome is None
 
-    def _steps_ahead_at_locks(self, step: Step) -> list[Step]:
+    def _steps_ahead_at_locks(self, step: SagaStep) -> list[SagaStep]:
         """The earlier steps of this saga that have a lock in common with ``step``.
 
         A lock only keeps other sagas out, so the steps of one saga have to take turns themselves. An irreversible
         step is left out, because it waits for its siblings, and so for ``step``.
         """
-        ahead: list[Step] = []
+        ahead: list[SagaStep] = []
         for other in self._ledger.steps[: step.no - 1]:
             shares_a_lock = not set(other.call.locks).isdisjoint(step.call.locks)
-            if other.task and shares_a_lock and not other.irreversible:
+            if other.scheduling.task and shares_a_lock and not other.irreversible:
                 ahead.append(other)
         return ahead
 
-    async def _may_run(self, step: Step) -> bool:
+    async def _may_run(self, step: SagaStep) -> bool:
         """Make the last checks, and wait for room to send the call. On failure, record why and return False."""
         if step.irreversible and self._ledger.is_cancelled_before_pivot:
             step.cancel_before_call()
@@ -129,73 +129,70 @@ class StepRunner:
             if conflict is not None:
                 self._ledger.fail(conflict)
                 why = "not run, because this run differs from the one before the reset"
-                step.fail(Outcome.REFUSED, CauseKind.TERMINATED, why)
+                step.fail(CallOutcome.REFUSED, CauseKind.TERMINATED, why)
                 return False
         if (why := too_large(step)) is not None:
             step.refuse(why)
             return False
 
         try:
-            # With a stray attempt, a run before a reset has made this call, and the read could get its own value.
-            if step.tool.reads_first and not step.stray_attempt:
+            # If an attempt is unanswered, this call was sent before a reset, and the read could see its write.
+            if step.tool.reads_first and not step.forward.has_unanswered_attempt:
                 await _take_snapshot(step, self._ledger.options.recovery_time)
             await self._in_flight.acquire(step)
         except ToolRefused as refusal:
             step.refuse(str(refusal))
         except asyncio.CancelledError:
             step.cancel_before_call()
-        return step.outcome is None
+        return step.forward.outcome is None
 
-    async def _call(self, step: Step) -> None:
+    async def _call(self, step: SagaStep) -> None:
         """Make the call. If a cancel or a bug interrupts it, the request may have been sent: its outcome is unknown."""
         try:
             await self._call_forward(step)
         except asyncio.CancelledError:
-            step.fail(Outcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it ran")
+            step.fail(CallOutcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it ran")
         except Exception as error:  # noqa: BLE001 - a bug must fail the saga, not retry the workflow task forever
-            cause = step.fail(Outcome.UNKNOWN, CauseKind.BUG, f"{type(error).__name__}: {error}")
+            cause = step.fail(CallOutcome.UNKNOWN, CauseKind.BUG, f"{type(error).__name__}: {error}")
             self._ledger.fail(cause)
         finally:
-            # The call has ended, so there is nothing left for another process to adopt.
-            step.orphaned = False
+            step.client.end_call()
             self._in_flight.release(step)
 
-    async def _call_forward(self, step: Step) -> None:
+    async def _call_forward(self, step: SagaStep) -> None:
         """Make the call, find out its outcome, and decide what a failure means for the saga."""
         await ForwardRecovery(self._ledger, step).run()
-        # Only a tool that has raised ``AtLeastPartlyDone`` answers with this kind of failure.
-        if step.partly_done and step.failure and step.failure.kind is CauseKind.UNKNOWN:
+        # Only a tool that raises ``AtLeastPartlyDone`` produces this kind of failure.
+        if step.forward.partly_done and step.forward.failure and step.forward.failure.kind is CauseKind.UNKNOWN:
             await self._undo_known_part(step)
 
-        if step.wait is not None:
+        if step.polling is not None:
             # A pending call may take days, and must not hold up the saga's other calls.
             self._in_flight.release(step)
             await await_outcome(step)
 
         # The rollback that has stopped a step also undoes it.
-        if step.failure and not step.stopped:
-            await self._apply_failure_policy(step, step.failure)
+        if step.forward.failure and not step.scheduling.stopped_by_rollback:
+            await self._apply_failure_policy(step, step.forward.failure)
 
-    async def _undo_known_part(self, step: Step) -> None:
+    async def _undo_known_part(self, step: SagaStep) -> None:
         """Undo the part of a failed call that its result identifies, then treat the call as unanswered.
 
-        Say a tool has created two of three servers, and got no answer for the third. Its result names the two, which
+        Say a tool created two of three servers, and got no response for the third. Its result names the two, which
         are deleted here. The third may exist too, so the step then gets the undo and the watch of any unknown call.
         """
         # An undo by key finds all parts at once, so it needs no separate run for the known part.
         needs_result = step.tool.undo is not None and not step.tool.undoes_by_key
         try:
-            if needs_result and step.result is not None and not step.stopped:
+            if needs_result and step.forward.result is not None and not step.scheduling.stopped_by_rollback:
                 await undo_step(self._ledger, step)
         finally:
             # From here on the step stands for the rest of the call, which has no result and has had no undo.
-            step.result = None
-            step.stray_attempt = True
-            step.compensation = Compensation.NONE
-            step.evidence = "returned"
-            step.wait = None
+            step.forward.discard_partial_result()
+            step.undo.reset()
+            step.stop_polling()
 
-    async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
+    async def _apply_failure_policy(self, step: SagaStep, failure: RollbackCause) -> None:
         """Fail the saga for a failed step, unless the call was refused or is allowed to fail, and leaves no effect."""
         # A refusal is returned to the caller, who may choose differently: the saga continues.
         if step.tool.on_failure == "rollback" and failure.kind is not CauseKind.REFUSED:
@@ -203,21 +200,21 @@ class StepRunner:
             return
 
         # The saga can continue only without this call's effect, so a call that may have had one is undone now.
-        if step.outcome is Outcome.UNKNOWN and step.tool.undo is not None:
+        if step.forward.outcome is CallOutcome.UNKNOWN and step.tool.undo is not None:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)
-            if not step.stopped:
-                await check_inline(self._ledger, step)
+            if not step.scheduling.stopped_by_rollback:
+                await recheck_inline(self._ledger, step)
 
-        # A step still awaits a check if its late request could take longer than a caller should wait. If a rollback
-        # has stopped the step meanwhile, that runs its checks.
-        is_left_unchecked = step.awaits_check and not step.stopped
-        is_not_undone = step.outcome is Outcome.UNKNOWN and step.may_be_in_effect
+        # A step still awaits a recheck if its late request could take longer than a caller should wait. If a rollback
+        # stopped the step meanwhile, the rollback runs the rechecks.
+        is_left_unchecked = step.awaits_recheck and not step.scheduling.stopped_by_rollback
+        is_not_undone = step.forward.outcome is CallOutcome.UNKNOWN and step.may_be_in_effect
         if is_left_unchecked or is_not_undone:
             self._ledger.fail(failure)
 
 
-async def _take_snapshot(step: Step, recovery_timeout: timedelta) -> None:
+async def _take_snapshot(step: SagaStep, recovery_timeout: timedelta) -> None:
     """Read the object that a call will change, so that its old value is in the history before the call is made.
 
     Raises:
@@ -225,7 +222,7 @@ async def _take_snapshot(step: Step, recovery_timeout: timedelta) -> None:
         CancelledError: The step was stopped during the read.
     """
     try:
-        step.snapshot = await call_read(step, recovery_timeout)
+        step.forward.record_snapshot(await call_read(step, recovery_timeout))
     except ToolRefused:
         # ``call_read`` reports every failure as a refusal, also that of a read which was cancelled.
         if not _is_cancelled(step):
@@ -234,80 +231,80 @@ async def _take_snapshot(step: Step, recovery_timeout: timedelta) -> None:
         raise asyncio.CancelledError
 
 
-async def await_outcome(step: Step) -> None:
+async def await_outcome(step: SagaStep) -> None:
     """Wait until a pending call is done, has failed, is overdue or is cancelled, and record that."""
     # A read needs no probe: it is polled by being made again.
-    polls = step.tool.probe is not None or step.tool.effect is Effect.READ
-    # If the answer "pending" was lost and only the probe has given it, the step has been marked as unknown.
-    step.outcome = None
-    step.failure = None
-    while step.outcome is None and step.wait is not None:
-        wait = step.wait
+    polls = step.tool.probe is not None or step.tool.effect is EffectKind.READ
+    # If the "pending" response was lost and only the probe reported it, the step is marked as unknown.
+    step.forward.reopen()
+    while step.forward.outcome is None and step.polling is not None:
+        wait = step.polling
         # A cancel only ends the pause. The step's own flags say whether it was stopped.
         with suppress(asyncio.CancelledError):
             if not _is_cancelled(step):
                 await wait.until_due(polls=polls)
-                # With a ``delivery``, a webhook or an operator has reported the outcome already.
-                if polls and wait.delivery is None:
+                # Skip the poll if a webhook or an operator already reported the outcome.
+                if polls and wait.received is None:
                     await _poll(step)
 
-        if wait.delivery is not None:
-            _record_completion(step, wait.delivery)
-        elif step.outcome is None:
+        if wait.received is not None:
+            _record_completion(step, wait.received)
+        elif step.forward.outcome is None:
             _give_up_if_over(step, wait)
 
-    step.wait = None
-    if step.tool.effect is Effect.READ and step.result is None:
+    step.stop_polling()
+    if step.tool.effect is EffectKind.READ and step.forward.result is None:
         # A read that was cancelled or is overdue has had no effect, so its outcome is not unknown.
-        step.outcome = Outcome.REFUSED
+        step.forward.revise_outcome(CallOutcome.REFUSED)
 
 
-def _give_up_if_over(step: Step, wait: Wait) -> None:
+def _give_up_if_over(step: SagaStep, wait: PollSchedule) -> None:
     """Stop waiting for a call that is still pending, if its step was cancelled or its deadline has passed."""
     # A poll that got another reference has begun a new wait, with a new deadline.
-    is_current_wait = wait is step.wait
+    is_current_wait = wait is step.polling
     if _is_cancelled(step):
-        step.fail(Outcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it was pending")
+        step.fail(CallOutcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it was pending")
     elif is_current_wait and wait.overdue:
         awaited = wait.pending.message or wait.pending.reference
-        step.fail(Outcome.UNKNOWN, CauseKind.EXPIRED, f"waited for {awaited} until {as_time(wait.pending.deadline)}")
+        step.fail(
+            CallOutcome.UNKNOWN, CauseKind.EXPIRED, f"waited for {awaited} until {as_time(wait.pending.deadline)}"
+        )
 
 
-def _is_cancelled(step: Step) -> bool:
+def _is_cancelled(step: SagaStep) -> bool:
     """Whether a step has been stopped. An irreversible call never is: the saga has to learn its outcome.
 
     No exception shows the stop, because a running activity swallows its task's cancel.
     """
-    return (step.stopped or step.withdrawn) and not step.irreversible
+    return (step.scheduling.stopped_by_rollback or step.scheduling.cancelled_by_client) and not step.irreversible
 
 
-async def _poll(step: Step) -> None:
+async def _poll(step: SagaStep) -> None:
     """Ask the probe about a pending call, and record its outcome if it has ended."""
     probed = await call_probe(step)
     if probed.failure:
         _record_pending_failure(step, probed.failure)
-    elif step.result is not None:
+    elif step.forward.result is not None:
         # ``call_probe`` has stored the result that the probe found.
-        step.outcome = Outcome.DONE
+        step.forward.succeed(step.forward.result)
     elif probed.answer is ProbeAnswer.LANDED:
         # The caller can't continue without a result, so the call has to be undone.
-        step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
+        step.fail(CallOutcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)
 
 
-def _record_completion(step: Step, delivery: Delivery) -> None:
+def _record_completion(step: SagaStep, received: ValidatedCompletion) -> None:
     """Record the outcome of a pending call that a webhook or an operator has reported."""
-    step.completed_by = f"operator:{delivery.completion.by}"
-    if delivery.result is None:
-        _record_pending_failure(step, delivery.completion.failure)
+    step.forward.attribute_to(f"operator:{received.completion.by}")
+    if received.result is None:
+        _record_pending_failure(step, received.completion.failure)
     else:
-        step.outcome = Outcome.DONE
-        step.result = delivery.result
+        step.forward.succeed(received.result)
 
 
-def _record_pending_failure(step: Step, reason: str) -> None:
+def _record_pending_failure(step: SagaStep, reason: str) -> None:
     """Record that the provider says that a pending call has failed, without an effect."""
     step.refuse(reason)
     if step.tool.undoes_by_key and step.tool.undo is not None:
         # "Unknown" makes the undo run. An undo by key can't hit another party's effect, and it closes what the user
         # could still try again, such as a declined payment.
-        step.outcome = Outcome.UNKNOWN
+        step.forward.revise_outcome(CallOutcome.UNKNOWN)

@@ -11,11 +11,11 @@ from datetime import datetime, timedelta
 
 from temporalio import workflow
 
-from countermand.saga.model.in_workflow import wait_until
-from countermand.saga.model.pending import Delivery
+from countermand.saga.model.pending import ValidatedCompletion
 from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.workflow_helpers import wait_until
 
-_CHECKS = 60
+_POLLS_PER_WAIT = 60
 """Pauses grow to at most 1/60 of the wait. A poll adds 11 events, so no wait adds 1,000 to the history."""
 
 _WAIT_EVENTS = 5_000
@@ -31,27 +31,48 @@ _LONGEST_RETRY_PAUSE = timedelta(minutes=5)
 
 
 @dataclass
-class Wait:
+class PollSchedule:
     """The state of a step's wait for a call or undo that is pending at its provider.
 
     The outcome arrives in one of two ways. The saga polls the provider, or a webhook or an operator sends a
-    *completion*. A completion that only says "something has changed" is a *hint*.
+    completion. One with the status ``changed`` is only a hint to poll now.
 
     Attributes:
         pending: What is awaited, and until when.
-        listening: A completion is accepted now. False during a poll, whose answer the completion could contradict.
+        listening: A completion is accepted now. False during a poll, whose response the completion could contradict.
         hinted: The next poll is due now.
         overdue: The latest poll began after the deadline.
-        delivery: The completion that has ended the wait, if any.
+        received: The completion that ended the wait, if any.
     """
 
     pending: PendingStep
     listening: bool = False
     hinted: bool = False
     overdue: bool = False
-    delivery: Delivery | None = None
+    received: ValidatedCompletion | None = None
     _pause: timedelta = timedelta()
     _longest_pause: timedelta = timedelta()
+
+    def refresh(self, pending: PendingStep) -> None:
+        """Record that the same request is still pending, perhaps with a new message. Its pauses keep growing."""
+        self.pending = pending
+
+    def poll_now(self) -> None:
+        """Make the next poll due at once."""
+        self.hinted = True
+
+    def listen(self) -> None:
+        """Accept a completion from now on."""
+        self.listening = True
+
+    def stop_listening(self) -> None:
+        """Reject completions, as during a poll."""
+        self.listening = False
+
+    def complete(self, received: ValidatedCompletion) -> None:
+        """End the wait with a completion."""
+        self.received = received
+        self.stop_listening()
 
     async def until_due(self, *, polls: bool = True, interrupted: Callable[[], bool] = lambda: False) -> None:
         """Wait for the next poll, the deadline, a hint or a completion.
@@ -66,7 +87,7 @@ class Wait:
         self.listening = True
         try:
             await wait_until(
-                lambda: self.hinted or self.delivery is not None or interrupted(),
+                lambda: self.hinted or self.received is not None or interrupted(),
                 within=min(pause, left) if polls else left,
                 summary=f"step {self.pending.step_no} is pending",
             )
@@ -77,7 +98,7 @@ class Wait:
 
     def _next_pause(self, left: timedelta) -> timedelta:
         """Double the pause between polls, up to its limit, and stretch it further if the history is long."""
-        self._longest_pause = max(self._longest_pause, left / _CHECKS)
+        self._longest_pause = max(self._longest_pause, left / _POLLS_PER_WAIT)
         doubled = min(2 * self._pause, self._longest_pause)
         self._pause = max(self.pending.poll_after, doubled)
 
@@ -86,7 +107,7 @@ class Wait:
 
 
 @dataclass
-class BackgroundRetries:
+class UndoRetrySchedule:
     """Schedules the retries of one undo for which no caller waits any more, with backoff.
 
     The pauses are timers of the workflow, not Temporal's retries. So a report has the latest error, and an operator's
@@ -108,6 +129,10 @@ class BackgroundRetries:
     def is_over(self) -> bool:
         """Whether the time for further attempts has passed."""
         return workflow.now() - self.began >= self.limit
+
+    def record_retry_after(self, pause: timedelta | None) -> None:
+        """Keep the pause that the provider's latest error asks for."""
+        self.retry_after = pause
 
     async def next_attempt(self) -> int:
         """Wait until the next attempt is due, and return its number. The first attempt is due at once."""

@@ -1,17 +1,16 @@
 """One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals.
 
-An undo changes its step's ``compensation``::
+An undo changes its step's ``undo.status``::
 
     NONE --> PENDING --> DONE      the undo has removed the effect
                      --> NOOP      the undo has found nothing to remove
-                     --> FAILED    the undo was refused, or unavailable for too long: a person decides
+                     --> FAILED    the undo was refused, or unavailable for too long: an operator decides
 
 An undo stays ``PENDING`` while it can be retried, while its provider has not finished, or while it waits for the undo
-of a later step. A check for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
+of a later step. A recheck for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
 
-A *check* repeats an undo, because a call that got no answer may land after it; the step is *watched* until its last
-check (``step.py``). While the provider has not finished an undo, the step has a ``wait``, and each *poll* repeats the
-undo. The option ``heal_for`` says for how long an unavailable undo is retried in the background; with 0 it is not.
+While an undo is pending at its provider, each poll repeats it. The option ``heal_for`` sets how long an unavailable
+undo is retried in the background; 0 disables those retries.
 """
 
 import asyncio
@@ -23,18 +22,17 @@ from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
-from countermand.saga.execution.activity_calls import call_probe, call_undo
-from countermand.saga.execution.ledger import Ledger, count_undo
-from countermand.saga.execution.step import Step
-from countermand.saga.execution.timers import BackgroundRetries
+from countermand.saga.execution.activity_scheduling import call_probe, call_undo
+from countermand.saga.execution.ledger import SagaLedger, count_undo
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolBusy
-from countermand.saga.model.pending import Completion
-from countermand.saga.model.reports import Compensation, Residual, SagaState
+from countermand.saga.model.exception_formatting import as_time
+from countermand.saga.model.pending import StepCompletion
+from countermand.saga.model.reports import CompensationStatus, Residual, SagaState
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Outcome, ProbeAnswer
-from countermand.saga.model.wording import as_time
+from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 _POLL_ATTEMPT = 2
 """The attempt number of each poll of a pending undo. A poll repeats the undo, so it never counts as the first.
@@ -44,7 +42,12 @@ The worker judges a first attempt differently: no earlier attempt can explain wh
 
 
 async def undo_step(
-    ledger: Ledger, step: Step, *, in_background: bool = False, actor: str = "executor", overwrites: bool = False
+    ledger: SagaLedger,
+    step: SagaStep,
+    *,
+    in_background: bool = False,
+    actor: str = "executor",
+    overwrites: bool = False,
 ) -> None:
     """Run a step's undo and record the outcome. An undo that fails stays pending if it can still be retried.
 
@@ -55,24 +58,24 @@ async def undo_step(
         actor: Who requested the undo, for the audit log.
         overwrites: Whether an operator has decided that the undo overwrites the step's conflict.
     """
-    if step.undo_no is None:
-        step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
+    if step.undo.no is None:
+        step.undo.assign_number(1 + max(other.undo.no or 0 for other in ledger.steps))
     attempt = await _next_attempt(ledger, step, in_background=in_background)
 
-    if step.wait is not None and step.wait.delivery is not None:
+    if step.polling is not None and step.polling.received is not None:
         # A webhook or an operator has reported how the pending undo has ended, so no activity is needed.
-        completion = step.wait.delivery.completion
+        completion = step.polling.received.completion
         _record_completion(step, completion)
         _finish_attempt(ledger, step, f"operator:{completion.by}")
         return
 
     # If another step has found its calling process gone, this undo need not wait for that process again.
-    step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
-    overwrite = step.conflict.fingerprint if overwrites and step.conflict else None
+    step.client.record_liveness(
+        is_unreachable=any(other.client.is_unreachable for other in ledger.steps if other.call.queue == step.call.queue)
+    )
+    overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
     is_reported = in_background or actor != "executor"
-    # What an earlier attempt has found no longer counts.
-    step.evidence = "returned"
-    step.conflict = None
+    step.undo.start_attempt()
 
     heal_for = ledger.options.heal_for
     try:
@@ -86,13 +89,13 @@ async def undo_step(
         _record_busy(step, busy, in_background=in_background, may_retry=bool(heal_for))
     except ActivityError as error:
         # After a poll that has failed, the next poll follows even if nothing else is retried.
-        _record_failure(step, error, may_retry=bool(heal_for or step.wait))
+        _record_failure(step, error, may_retry=bool(heal_for or step.polling))
     else:
-        _record_answer(step, undone)
+        _record_response(step, undone)
     _finish_attempt(ledger, step, actor)
 
 
-def _is_spent(step: Step, ledger: Ledger) -> bool:
+def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
     """Return True if the step reserves part of a daily limit, and a later purchase may remain despite the rollback.
 
     Such a reservation has to stay counted. The history does not say which purchases a reservation covers, so every
@@ -103,98 +106,90 @@ def _is_spent(step: Step, ledger: Ledger) -> bool:
     for other in ledger.steps:
         is_later_purchase = other.no > step.no and other.tool.price is not None
         # The saga is being rolled back, or has tried to undo that purchase alone.
-        should_be_gone = ledger.failure is not None or other.compensation is not Compensation.NONE
+        should_be_gone = ledger.failure is not None or other.undo.status is not CompensationStatus.NONE
         if is_later_purchase and should_be_gone and other.may_be_in_effect:
             return True
     return False
 
 
-async def _next_attempt(ledger: Ledger, step: Step, *, in_background: bool) -> int | None:
+async def _next_attempt(ledger: SagaLedger, step: SagaStep, *, in_background: bool) -> int | None:
     """Wait until the undo is due. Returns the number of its single attempt, or None if Temporal is to retry it."""
-    if (wait := step.wait) is not None:
+    if (wait := step.polling) is not None:
         # In the foreground, ``await_undo`` has waited already, or an operator has asked for an attempt now.
         if in_background:
             await wait.until_due()
-        # During the poll, no webhook may report an end that the poll's answer could contradict.
-        wait.listening = False
+        # During the poll, no webhook may report an end that the poll's response could contradict.
+        wait.stop_listening()
         return _POLL_ATTEMPT
     if not in_background:
         return None
-    step.retries = step.retries or BackgroundRetries(ledger.options.heal_for)
-    return await step.retries.next_attempt()
+    return await step.undo.next_retry(ledger.options.heal_for)
 
 
-async def await_undo(ledger: Ledger, step: Step) -> None:
+async def await_undo(ledger: SagaLedger, step: SagaStep) -> None:
     """Wait for a pending undo while the saga continues. If the saga fails or is cancelled, its rollback takes over."""
 
     def stopping() -> bool:
         return ledger.failure is not None or workflow.cancellation_reason() is not None
 
     with suppress(asyncio.CancelledError):
-        while step.wait is not None and step.compensation is Compensation.PENDING and not stopping():
-            await step.wait.until_due(interrupted=stopping)
+        while step.polling is not None and step.undo.status is CompensationStatus.PENDING and not stopping():
+            await step.polling.until_due(interrupted=stopping)
             await undo_step(ledger, step)
 
 
-async def _find_result(step: Step) -> None:
+async def _find_result(step: SagaStep) -> None:
     """Probe a call that was pending, and record its result if it has finished.
 
     This has to precede the undo, because the probe can't find the result once the call is undone.
     """
-    was_left_pending = step.call.reference is not None and step.outcome is Outcome.UNKNOWN
-    is_undo_polled_or_checked = step.wait is not None or step.check is not None
-    if not was_left_pending or is_undo_polled_or_checked:
+    was_left_pending = step.call.reference is not None and step.forward.outcome is CallOutcome.UNKNOWN
+    is_poll_or_recheck = step.polling is not None or step.undo.recheck is not None
+    if not was_left_pending or is_poll_or_recheck:
         return
     if step.tool.probe is None or step.tool.undoes_without_result(step.call):
         # Nothing could find the result, or the undo does not need it.
         return
 
     await call_probe(step)
-    # If the call is still pending, ``call_probe`` has begun a wait. That must not pass for a pending undo.
-    step.wait = None
-    if step.result is not None:
-        step.outcome = Outcome.DONE
+    # If the call is still pending, ``call_probe`` started polling. That must not be mistaken for a pending undo.
+    step.stop_polling()
+    if step.forward.result is not None:
+        step.forward.revise_outcome(CallOutcome.DONE)
 
 
-def _record_answer(step: Step, undone: UndoOutput) -> None:
+def _record_response(step: SagaStep, undone: UndoOutput) -> None:
     """Record that an undo has returned: it is finished, or pending at its provider."""
     if undone.pending is not None:
         step.wait_for(undone.pending, undo=True)
-        step.compensation = Compensation.PENDING
-        # The provider answers again, so the polls of the wait take the place of retries.
-        step.retries = None
+        step.undo.schedule()
+        # The provider is reachable again, so polls replace retries.
+        step.undo.stop_retries()
         return
 
-    # A check that finds nothing must not hide that an earlier undo has removed an effect.
-    was_undone_before = step.check is not None and step.check.was_undone
-    step.compensation = Compensation.DONE if undone.effective or was_undone_before else Compensation.NOOP
-    step.evidence = undone.evidence
-    step.wait = None
+    step.undo.succeed(effective=undone.effective, evidence=undone.evidence)
+    step.stop_polling()
 
 
-def _record_completion(step: Step, completion: Completion) -> None:
+def _record_completion(step: SagaStep, completion: StepCompletion) -> None:
     """Record the end of a pending undo that a webhook or an operator has reported."""
-    step.wait = None
+    step.stop_polling()
     if completion.failure:
-        step.compensation = Compensation.FAILED
-        step.undo_error = completion.failure
-        # This gives a retry a new key: for the old key, the provider would only repeat its answer.
-        step.failed_undo = workflow.now()
+        step.undo.revert(completion.failure)
     else:
-        step.compensation = Compensation.DONE
+        step.undo.succeed(effective=True, evidence=step.undo.evidence)
 
 
-def _record_busy(step: Step, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
+def _record_busy(step: SagaStep, busy: ToolBusy, *, in_background: bool, may_retry: bool) -> None:
     """Record that an undo did not get its locks. It stays pending if a later attempt will follow."""
     if in_background:
         # An attempt in the background waits for its locks for all of ``heal_for``, so usually no time is left. But
         # one that has to give way in a deadlock ends early, and is retried.
-        may_retry = step.retries is not None and not step.retries.is_over
-    step.compensation = Compensation.PENDING if may_retry else Compensation.FAILED
-    step.undo_error = str(busy)
+        may_retry = step.undo.retries is not None and not step.undo.retries.is_over
+    step.undo.fail(str(busy), may_retry=may_retry)
 
 
-def _record_failure(step: Step, error: ActivityError, *, may_retry: bool) -> None:
+def _record_failure(step: SagaStep, error: ActivityError, *, may_retry: bool) -> None:
     """Record that an undo's activity has failed. The undo stays pending if a later attempt could succeed."""
     reason = error.cause or error
     if isinstance(reason, ActivityTimeout):
@@ -202,57 +197,56 @@ def _record_failure(step: Step, error: ActivityError, *, may_retry: bool) -> Non
         reason = reason.cause or reason
     tool_error = reason if isinstance(reason, ApplicationError) else None
 
-    if step.retries is not None:
+    if step.undo.retries is not None:
         # The retries in the background have begun, so their own deadline decides.
-        may_retry = not step.retries.is_over
-        step.retries.retry_after = tool_error.next_retry_delay if tool_error else None
+        may_retry = not step.undo.retries.is_over
+        step.undo.retries.record_retry_after(tool_error.next_retry_delay if tool_error else None)
     # For a step in doubt, no retry could find out which effect to undo.
     is_final = step.in_doubt or (tool_error is not None and tool_error.non_retryable)
-    step.compensation = Compensation.PENDING if may_retry and not is_final else Compensation.FAILED
+    is_retried = may_retry and not is_final
 
     if tool_error is not None and tool_error.type == CONFLICT:
-        step.conflict = Conflict.model_validate(tool_error.details[0])
-        step.undo_error = truncated(tool_error.message)
+        conflict = Conflict.model_validate(tool_error.details[0])
+        step.undo.fail(truncated(tool_error.message), may_retry=is_retried, conflict=conflict)
     else:
-        step.undo_error = truncated(str(reason))
+        step.undo.fail(truncated(str(reason)), may_retry=is_retried)
 
 
-def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
+def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
     """Act on the recorded outcome of an attempt at an undo: release its locks, begin its watch, and audit it."""
-    if (wait := step.wait) is not None:
-        if step.compensation is Compensation.PENDING:
+    if (wait := step.polling) is not None:
+        if step.undo.status is CompensationStatus.PENDING:
             if not wait.overdue:
                 # The provider is still working on the undo, and another poll follows.
                 return
-            step.compensation = Compensation.FAILED
-            step.undo_error = f"{wait.pending.reference} was still pending at {as_time(wait.pending.deadline)}"
-        # The undo is left to a person, but the provider may still report that it has finished.
-        wait.listening = True
+            step.undo.fail(f"{wait.pending.reference} was still pending at {as_time(wait.pending.deadline)}")
+        # The undo needs an operator, but the provider may still report that it has finished.
+        wait.listen()
 
     if step.leaves_no_effect:
         ledger.locks.release([step])
-    if step.compensation is not Compensation.PENDING:
-        step.retries = None
-    if step.awaits_check and step.check is None:
-        # The watch is counted from the undo itself, and its checks do not prolong it.
-        step.watched_since = workflow.now()
+    if step.undo.status is not CompensationStatus.PENDING:
+        step.undo.stop_retries()
+    if step.awaits_recheck and step.undo.recheck is None:
+        # The watch is counted from the undo itself, and its rechecks do not prolong it.
+        step.undo.watch_from(workflow.now())
 
     if _found_nothing_new(step):
         return
     count_undo(step)
     # Of the retries in the background, only the last gets an audit entry.
-    if step.retries is None:
+    if step.undo.retries is None:
         ledger.journal.record_undo(step, actor)
 
 
-def _found_nothing_new(step: Step) -> bool:
-    """Whether a check has left a step as it was, and another follows. Such checks would only fill the audit log."""
-    if step.check is None or not step.awaits_check:
+def _found_nothing_new(step: SagaStep) -> bool:
+    """Whether a recheck changed nothing, and another follows. Such rechecks would only fill the audit log."""
+    if step.undo.recheck is None or not step.awaits_recheck:
         return False
-    return step.was_undone == step.check.was_undone
+    return step.was_undone == step.undo.recheck.was_undone
 
 
-async def _lock_again(ledger: Ledger, step: Step, *, within: timedelta) -> None:
+async def _lock_again(ledger: SagaLedger, step: SagaStep, *, within: timedelta) -> None:
     """Acquire the locks of this step and of the other pending undos of its execution.
 
     A rollback or a recovery already holds these locks. A committed saga has released them, so its revocation may have
@@ -260,25 +254,25 @@ async def _lock_again(ledger: Ledger, step: Step, *, within: timedelta) -> None:
     """
     if not step.call.locks:
         return
-    pending = [other for other in ledger.steps if other.compensation is Compensation.PENDING]
+    pending = [other for other in ledger.steps if other.undo.status is CompensationStatus.PENDING]
     same_execution = [other for other in pending if other.call.execution == step.call.execution]
     await ledger.locks.acquire([step, *same_execution], within)
 
 
-async def check_again(ledger: Ledger, step: Step, *, in_background: bool = False) -> None:
-    """Wait until a step's next check is due, then repeat its undo. The last check follows the end of its window."""
-    is_last = await step.until_next_check()
-    step.begin_check(is_last=is_last)
+async def recheck_undo(ledger: SagaLedger, step: SagaStep, *, in_background: bool = False) -> None:
+    """Wait until a step's next recheck is due, then repeat its undo. The last one runs when its window ends."""
+    is_last = await step.until_next_recheck()
+    step.undo.start_recheck(is_last=is_last)
     await undo_step(ledger, step, in_background=in_background)
 
 
-async def check_inline(ledger: Ledger, step: Step) -> None:
-    """Run all checks of a step in a saga that continues. If that would take too long, the step stays unchecked."""
-    while step.awaits_check and step.can_be_checked_inline:
-        await check_again(ledger, step)
+async def recheck_inline(ledger: SagaLedger, step: SagaStep) -> None:
+    """Run all rechecks of a step in a saga that continues. If that would take too long, the step stays unchecked."""
+    while step.awaits_recheck and step.can_recheck_inline:
+        await recheck_undo(ledger, step)
 
 
-async def probe_pivot(ledger: Ledger, step: Step) -> None:
+async def probe_pivot(ledger: SagaLedger, step: SagaStep) -> None:
     """Probe an irreversible call whose outcome is unknown, once. All undos wait for a definite answer.
 
     While the call's request may still arrive, only "landed" is definite. After that window "not landed" is too, and a
@@ -286,41 +280,40 @@ async def probe_pivot(ledger: Ledger, step: Step) -> None:
     """
     is_window_over = True
     if step.is_watched:
-        is_window_over = await step.until_next_check()
+        is_window_over = await step.until_next_recheck()
     if is_window_over:
-        step.retries = step.retries or BackgroundRetries(ledger.options.heal_for)
-        await step.retries.next_attempt()
+        await step.undo.next_retry(ledger.options.heal_for)
 
     probed = await call_probe(step)
-    # If the call is pending, ``call_probe`` has begun a wait, which nothing here would poll.
-    step.wait = None
+    # If the call is pending, ``call_probe`` set a poll schedule, which nothing here would poll.
+    step.stop_polling()
     if is_window_over or probed.answer is ProbeAnswer.LANDED:
         _record_probe(ledger, step, probed)
 
 
-def _record_probe(ledger: Ledger, step: Step, probed: ProbeOutput) -> None:
-    """Record what a probe says of an irreversible call. The compensation ``FAILED`` leaves the saga to a person."""
+def _record_probe(ledger: SagaLedger, step: SagaStep, probed: ProbeOutput) -> None:
+    """Record what a probe says of an irreversible call. After ``give_up``, the saga needs an operator."""
     if probed.answer is ProbeAnswer.NOT_LANDED:
         # There was no pivot, so the undos of the other steps can run.
-        step.outcome = Outcome.REFUSED
-        step.compensation = Compensation.NONE
+        step.forward.revise_outcome(CallOutcome.REFUSED)
+        step.undo.reset()
         ledger.locks.release([step])
     elif probed.answer is ProbeAnswer.LANDED:
-        # The saga can't commit any more, because its caller has the answer that it failed.
-        step.outcome = Outcome.DONE
-        step.compensation = Compensation.FAILED
+        # The saga can't commit any more, because its caller was told that it failed.
+        step.forward.revise_outcome(CallOutcome.DONE)
+        step.undo.give_up()
     else:
-        has_time_left = step.retries is not None and not step.retries.is_over
+        has_time_left = step.undo.retries is not None and not step.undo.retries.is_over
         # ``too_early``: the probe has found nothing, but its worker knows of an attempt that may still land.
-        can_tell_later = step.probe_unavailable or probed.too_early
+        can_tell_later = step.forward.probe_unavailable or probed.too_early
         if not has_time_left or not can_tell_later:
-            step.compensation = Compensation.FAILED
+            step.undo.give_up()
 
-    if step.outcome is not Outcome.UNKNOWN:
+    if step.forward.outcome is not CallOutcome.UNKNOWN:
         ledger.journal.record_outcome(step)
 
 
-def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
+def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
     """Map each step whose undo is blocked to the step that blocks it.
 
     Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. So if steps 1, 2
@@ -330,28 +323,29 @@ def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     unfinished = [
         step
         for step in steps
-        if step.compensation in {Compensation.PENDING, Compensation.FAILED} and not step.is_conceded
+        if step.undo.status in {CompensationStatus.PENDING, CompensationStatus.FAILED}
+        and not step.undo.is_conflict_accepted
     ]
     ordered = _in_strict_order(unfinished)
     # A workflow for residuals may hold the steps of several sagas that had the same id. Each has its own order.
     last_of_execution = {step.call.execution: step for step in ordered}
 
-    waiting: dict[Step, Step] = {}
+    waiting: dict[SagaStep, SagaStep] = {}
     for step in ordered:
         last = last_of_execution[step.call.execution]
-        # An undo that has failed can block others, but itself waits only for a person.
-        if step is not last and step.compensation is Compensation.PENDING:
+        # An undo that has failed can block others, but itself waits only for an operator.
+        if step is not last and step.undo.status is CompensationStatus.PENDING:
             waiting[step] = last
 
     for step in unfinished:
-        if step.compensation is Compensation.PENDING and step not in waiting:
+        if step.undo.status is CompensationStatus.PENDING and step not in waiting:
             late_update = _late_update_of(step, steps)
             if late_update is not None:
                 waiting[step] = late_update
     return waiting
 
 
-def _in_strict_order(unfinished: Sequence[Step]) -> list[Step]:
+def _in_strict_order(unfinished: Sequence[SagaStep]) -> list[SagaStep]:
     """The unfinished steps that have to take turns, each listed before the steps that it waits for."""
     pivots = [step for step in unfinished if step.irreversible]
     reversible = [step for step in unfinished if not step.irreversible]
@@ -361,26 +355,26 @@ def _in_strict_order(unfinished: Sequence[Step]) -> list[Step]:
     return [step for step in reversible if not _is_unordered(step)]
 
 
-def _is_unordered(step: Step) -> bool:
+def _is_unordered(step: SagaStep) -> bool:
     """Whether a step's undo neither waits for other undos nor blocks them.
 
-    A tool can declare that. A check only repeats an undo that has had its turn, and a step in doubt may wait for a
-    person for days.
+    A tool can declare that. A recheck only repeats an undo that already ran in order, and a step in doubt may wait days
+    for an operator.
     """
-    return step.tool.execution.independent_undo or step.check is not None or step.in_doubt
+    return step.tool.execution.independent_undo or step.undo.recheck is not None or step.in_doubt
 
 
-def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
+def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:
     """A later update that may still land or show on the object that a step's undo would restore or delete.
 
-    Say step 1 has set a title from "a" to "b", and step 2, which has no answer, may still set it to "c". If step 1
-    were undone now, a check that finds "c" would restore "b", and the saga would pass for compensated.
+    Say step 1 has set a title from "a" to "b", and step 2, which is unanswered, may still set it to "c". If step 1
+    were undone now, a recheck that finds "c" would restore "b", and the saga would pass for compensated.
 
-    The same holds if step 2 has answered, but no read has shown a change yet. Its check could not tell a change that
+    The same holds if step 2 succeeded, but no read shows a change yet. Its recheck could not tell a change that
     shows late from the work of step 1's undo.
     """
-    # Only a tool with ``read=`` has an object, and so a snapshot. A check repeats an undo that has had its turn.
-    if step.snapshot is None or step.check is not None:
+    # Only a tool with ``read=`` has an object, and so a snapshot. A recheck repeats an undo that already ran.
+    if step.forward.snapshot is None or step.undo.recheck is not None:
         return None
     # A creation may have no lock that names its object, so any update may concern it.
     is_creation = not step.tool.is_restorable
@@ -388,27 +382,27 @@ def _late_update_of(step: Step, steps: Sequence[Step]) -> Step | None:
         is_later_update = other.no > step.no and other.tool.is_restorable
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
         may_share_object = is_creation or shares_a_lock
-        has_checks_left = other.awaits_check or other.is_being_checked
-        if is_later_update and has_checks_left and may_share_object:
+        has_rechecks_left = other.awaits_recheck or other.is_being_rechecked
+        if is_later_update and has_rechecks_left and may_share_object:
             return other
     return None
 
 
-def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
+def residuals_of(steps: Sequence[SagaStep]) -> tuple[Residual, ...]:
     """Return a ``Residual`` for each step whose effect is not known to be gone."""
     waiting = waiting_undos(steps)
     return tuple(step.residual(waiting.get(step)) for step in steps if step.is_residual)
 
 
-def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
+def rollback_state(steps: Sequence[SagaStep], *, revoked: bool) -> SagaState:
     """Return the state of a saga that is undoing ``steps``.
 
     Two kinds of effects are expected to remain: the irreversible steps of a revoked saga, and a conflict that an
-    operator has conceded. They lead to ``PARTLY_COMPENSATED``, which needs no person.
+    operator accepted. They lead to ``PARTLY_COMPENSATED``, which needs no further decision.
     """
 
-    def is_expected(step: Step) -> bool:
-        return step.is_conceded or (revoked and step.irreversible)
+    def is_expected(step: SagaStep) -> bool:
+        return step.undo.is_conflict_accepted or (revoked and step.irreversible)
 
     residuals = [step for step in steps if step.is_residual]
     if not residuals:
@@ -416,6 +410,6 @@ def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
     unwanted = [step for step in residuals if not is_expected(step)]
     if not unwanted:
         return SagaState.PARTLY_COMPENSATED
-    if any(step.needs_person for step in unwanted):
+    if any(step.needs_operator for step in unwanted):
         return SagaState.NEEDS_ATTENTION
     return SagaState.COMPENSATING

@@ -7,7 +7,7 @@ No single history has a whole saga. One saga may be spread over these workflows,
     revoke/run-7       its undos, if it was revoked after its commit
     residuals/run-7    the undos that had to wait
 
-A workflow id may be used again, for a new saga. An *execution* is one such use. Once Temporal has deleted a saga's
+A workflow id may be used again, for a new saga. The execution id tells such uses apart. Once Temporal deletes a saga's
 histories, its record (``ClosedSaga``) takes their place.
 """
 
@@ -29,12 +29,20 @@ from temporalio.exceptions import ApplicationError, TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.history.requests import SAGA_STATE, if_found, quoted
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
+from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, Replacement, Residual, SagaState
-from countermand.saga.model.types import Frozen, JsonObject, LeftOut, Principal, SagaOptions, Snapshot, StepContext
+from countermand.saga.model.reports import LASTING, UNFINISHED, ReplacedCall, Residual, RollbackCause, SagaState
+from countermand.saga.model.types import (
+    FrozenModel,
+    JsonObject,
+    ObjectSnapshot,
+    PayloadRef,
+    Principal,
+    SagaOptions,
+    StepContext,
+)
 
 APPLICATION_SAGA = "ApplicationSaga"
 
@@ -149,15 +157,15 @@ async def _options_of(client: Client, saga_id: str) -> SagaOptions:
     return SagaOptions.model_validate(start[0].get("options", {}))
 
 
-class Payloads(NamedTuple):
+class StepPayloads(NamedTuple):
     """The parts of a step that may be too large to carry."""
 
     args: JsonObject
     result: JsonObject | None
-    snapshot: Snapshot | None
+    snapshot: ObjectSnapshot | None
 
 
-async def read_left_out(client: Client, call: StepContext, tool: str, left_out: LeftOut) -> Payloads:
+async def load_payloads(client: Client, call: StepContext, tool: str, left_out: PayloadRef) -> StepPayloads:
     """Read a step's arguments, result and snapshot, which were too large to carry, from the saga's histories.
 
     Raises:
@@ -178,7 +186,7 @@ async def read_left_out(client: Client, call: StepContext, tool: str, left_out: 
     )
 
 
-def _payloads_among(versions: list[RecordedStep], left_out: LeftOut) -> Payloads | None:
+def _payloads_among(versions: list[RecordedStep], left_out: PayloadRef) -> StepPayloads | None:
     """Find a step's payloads among the versions that several runs have of it; None if one that it needs is missing.
 
     After a reset, another call may have had the step's number. So only payloads with the right digests count.
@@ -199,7 +207,7 @@ def _payloads_among(versions: list[RecordedStep], left_out: LeftOut) -> Payloads
     # The best snapshot is one that also has the object's value after the call.
     snapshots = [step.snapshot for step in versions if step.snapshot is not None]
     snapshot = max(snapshots, key=lambda snapshot: snapshot.has_after, default=None)
-    return Payloads(args, result, snapshot)
+    return StepPayloads(args, result, snapshot)
 
 
 class _StepCache:
@@ -316,15 +324,15 @@ def _state(execution: WorkflowExecutionDescription) -> str | None:
 # The stored record of a closed saga, for use after Temporal has deleted its history.
 
 
-class ClosedSaga(Frozen):
+class ClosedSaga(FrozenModel):
     """A saga's state when one of its workflows closed, with all that its undos need. Read-only steps are omitted."""
 
     id: str
     state: SagaState
-    cause: Cause | None = None
+    cause: RollbackCause | None = None
     failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
     residuals: tuple[Residual, ...] = ()
-    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=not_)
+    replacements: tuple[ReplacedCall, ...] = Field(default=(), exclude_if=not_)
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     started: datetime
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
@@ -343,7 +351,7 @@ class ClosedSaga(Frozen):
         return self.steps[0].call.principal
 
 
-class ClosedSagas(Interceptor, ABC):
+class ClosedSagaStore(Interceptor, ABC):
     """The interface of the store of closed sagas. It is an interceptor only so that a client can carry it."""
 
     @abstractmethod
@@ -367,11 +375,11 @@ class ClosedSagas(Interceptor, ABC):
         """Delete some of the records whose retention has ended."""
 
 
-def closed_sagas_of(client: Client) -> ClosedSagas | None:
+def closed_sagas_of(client: Client) -> ClosedSagaStore | None:
     """Return a client's store of closed sagas, or None if it has no audit log."""
     # ``active_config`` includes what plugins have added.
     interceptors = client.config(active_config=True)["interceptors"]
-    return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
+    return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagaStore)), None)
 
 
 async def read_closed(client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:

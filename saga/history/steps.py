@@ -1,4 +1,4 @@
-"""Reads a saga's steps from Temporal's history, which is the only ledger.
+"""Reads a saga's steps from Temporal's event history.
 
 A workflow that was terminated runs no more code, but its history shows each activity that it has scheduled. That is
 enough to recover the saga, and to show it without a worker::
@@ -11,10 +11,9 @@ enough to recover the saga, and to show it without a worker::
 
 So the functions here mirror what ``saga/execution`` records in a live saga.
 
-A step's ``compensation`` is the state of its undo. A *probe* asks a provider whether a call took effect. A *stray
-attempt* got no answer, so its request may still take effect. Its step is therefore *watched* after the undo: a *check*
-repeats that undo, until the last check. A call or an undo is ``pending`` if its provider has accepted it, and finishes
-it later; the provider's id for it is then the ``reference``, or the ``undo_reference``.
+``RecordedStep`` is stored, so its field names are fixed. In a live ``SagaStep``, ``compensation`` is ``undo.status``,
+``check`` is ``undo.recheck``, ``stray_attempt`` is ``forward.has_unanswered_attempt``, and ``left_out`` is
+``payload_ref``.
 """
 
 from collections.abc import Iterable, Mapping
@@ -33,25 +32,25 @@ from temporalio.exceptions import FailureError
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
-    Check,
-    Evidence,
     ProbeOutput,
     StepInput,
     StepOutput,
+    UndoEvidence,
     UndoInput,
     UndoOutput,
+    UndoRecheck,
 )
 from countermand.saga.model.conflicts import Conflict
-from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
-from countermand.saga.model.reports import CauseKind, Compensation, PendingStep
+from countermand.saga.model.pending import COMPLETE, Pending, ValidatedCompletion, step_of
+from countermand.saga.model.reports import CauseKind, CompensationStatus, PendingStep
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import (
-    Frozen,
+    CallOutcome,
+    FrozenModel,
     JsonObject,
+    OptionalPayloadRef,
     OptionalSnapshot,
-    Outcome,
     ProbeAnswer,
-    Reference,
     StepContext,
     Text,
 )
@@ -61,7 +60,7 @@ T = TypeVar("T")
 _PROBE = ".probe"
 
 
-class RecordedStep(Frozen):
+class RecordedStep(FrozenModel):
     """One step as recorded in history. The outcome of a call that was in flight is ``unknown``.
 
     If ``left_out`` is set, the step was carried without its arguments and result; the saga's histories have them.
@@ -70,7 +69,7 @@ class RecordedStep(Frozen):
     tool: str
     call: StepContext
     args: JsonObject
-    outcome: Outcome
+    outcome: CallOutcome
     result: JsonObject | None = None
     snapshot: OptionalSnapshot = None
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
@@ -79,8 +78,8 @@ class RecordedStep(Frozen):
     known_part: JsonObject | None = Field(
         default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
     )
-    compensation: Compensation = Compensation.NONE
-    check: Check | None = Field(
+    compensation: CompensationStatus = CompensationStatus.NONE
+    check: UndoRecheck | None = Field(
         default=None, exclude_if=lambda check: check is None, description="The latest check that has begun."
     )
     watched_since: datetime | None = Field(
@@ -88,7 +87,7 @@ class RecordedStep(Frozen):
         exclude_if=lambda since: since is None,
         description="Only handed over: a step that is read from a history is watched from the start again.",
     )
-    evidence: Evidence = "returned"
+    evidence: UndoEvidence = "returned"
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     undo_no: int | None = None
     started: datetime | None = None
@@ -105,7 +104,7 @@ class RecordedStep(Frozen):
     )
     pending: PendingStep | None = Field(default=None, exclude_if=lambda pending: pending is None)
     message: Text = ""
-    left_out: Reference = None
+    left_out: OptionalPayloadRef = None
 
     @property
     def no(self) -> int:
@@ -115,12 +114,15 @@ class RecordedStep(Frozen):
     @property
     def in_effect(self) -> bool:
         """Whether the call was neither refused nor undone. This can also be true of a read."""
-        return self.outcome is not Outcome.REFUSED and self.compensation not in {Compensation.DONE, Compensation.NOOP}
+        return self.outcome is not CallOutcome.REFUSED and self.compensation not in {
+            CompensationStatus.DONE,
+            CompensationStatus.NOOP,
+        }
 
     @property
     def verified(self) -> bool:
         """Whether the step is undone, and its probe no longer finds the effect."""
-        return self.evidence == "verified" and self.compensation in {Compensation.DONE, Compensation.NOOP}
+        return self.evidence == "verified" and self.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
 
 
 async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:
@@ -161,15 +163,15 @@ class _RunReader:
     async def read(self, event: HistoryEvent) -> None:
         """Apply the next event to the step that it concerns, if any."""
         when = event.event_time.ToDatetime(UTC)
-        if (delivery := await delivery_in(event, self._converter)) is not None:
-            self._read_completion(delivery, when)
+        if (received := await completion_in(event, self._converter)) is not None:
+            self._read_completion(received, when)
         elif event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
             await self._read_scheduled(event, when)
         else:
             await self._read_end(event, when)
 
     async def _read_scheduled(self, event: HistoryEvent, when: datetime) -> None:
-        """Note the start of a call, an undo or a probe. Calls and undos have ids like ``step:2:undo``; probes don't."""
+        """Record the start of a call, undo or probe. Calls and undos have ids like ``step:2:undo``; probes don't."""
         task = event.activity_task_scheduled_event_attributes
         step_id = STEP_ID.match(task.activity_id)
         if step_id is None:
@@ -188,12 +190,12 @@ class _RunReader:
         return any(task.activity_type.name == f"{step.tool}{_PROBE}" for step in self.steps.values())
 
     def _read_undo(self, event_id: int, given: UndoInput, when: datetime) -> None:
-        """Note the start of an undo. One that covers only the known part of a failed call does not undo its step."""
+        """Record the start of an undo. One that covers only the known part of a failed call does not undo its step."""
         step = _start_undo(self.steps, given, when)
-        # Say a call has created two of three servers, and got no answer for the third. The two are its known part.
+        # Say a call created two of three servers, and got no response for the third. The two are its known part.
         if step.known_part is not None and _has_result(given):
             # The rest of the effect may remain, and gets an undo without a result later.
-            step = _change(step, compensation=Compensation.NONE)
+            step = _change(step, compensation=CompensationStatus.NONE)
         else:
             self._undos[event_id] = given.call
         self.steps[step.no] = step
@@ -215,18 +217,18 @@ class _RunReader:
             if no in self.steps:
                 self.steps[no] = await _close_probe(self.steps[no], event, self._converter, when)
 
-    def _read_completion(self, delivery: Delivery, when: datetime) -> None:
+    def _read_completion(self, received: ValidatedCompletion, when: datetime) -> None:
         """Apply the end of a pending call or undo that a webhook or an operator has reported."""
-        completion = delivery.completion
+        completion = received.completion
         step = self.steps.get(step_of(completion).step_no)
         # This run has scheduled nothing for the step, as when it has taken over an undo that was pending already.
         if step is None:
             return
         if completion.undo:
-            compensation = Compensation.FAILED if completion.failure else Compensation.DONE
+            compensation = CompensationStatus.FAILED if completion.failure else CompensationStatus.DONE
             step = _change(step, compensation=compensation, message=completion.failure, pending=None, undo_ended=when)
         else:
-            step = _finished(step, delivery.result, completion.failure, when)
+            step = _finished(step, received.result, completion.failure, when)
         self.steps[step.no] = step
 
 
@@ -260,7 +262,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     undo = max(known, other, key=_undo_certainty)
     start_times = [step.started for step in (known, other) if step.started is not None]
     # Once an undo has begun, only that undo can be pending.
-    pending = forward.pending if undo.compensation is Compensation.NONE else undo.pending
+    pending = forward.pending if undo.compensation is CompensationStatus.NONE else undo.pending
     return _change(
         forward,
         stray_attempt=known.stray_attempt or other.stray_attempt,
@@ -280,13 +282,19 @@ def _call_certainty(step: RecordedStep) -> tuple[int, bool]:
 
     "Refused" ranks lowest: after a reset, one run may have made the call that was refused in the other.
     """
-    order = (Outcome.REFUSED, Outcome.UNKNOWN, Outcome.DONE)
+    order = (CallOutcome.REFUSED, CallOutcome.UNKNOWN, CallOutcome.DONE)
     return order.index(step.outcome), step.left_out is None
 
 
 def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
     """Return a sort key that ranks undos by certainty, then by end time: a repeated undo replaces the earlier one."""
-    order = (Compensation.NONE, Compensation.PENDING, Compensation.FAILED, Compensation.NOOP, Compensation.DONE)
+    order = (
+        CompensationStatus.NONE,
+        CompensationStatus.PENDING,
+        CompensationStatus.FAILED,
+        CompensationStatus.NOOP,
+        CompensationStatus.DONE,
+    )
     ended = step.undo_ended.timestamp() if step.undo_ended else 0.0
     return order.index(step.compensation), ended
 
@@ -309,7 +317,7 @@ def _start_forward(call: _ScheduledCall, earlier: RecordedStep | None, when: dat
         call=call.given.call,
         args=call.given.args,
         snapshot=call.given.snapshot,
-        outcome=Outcome.UNKNOWN,
+        outcome=CallOutcome.UNKNOWN,
         started=earlier.started if earlier else when,
     )
 
@@ -319,20 +327,20 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
     step = steps.get(given.call.step_no) or _step_from_undo(given, when)
     step = _change(step, check=given.check)
     if given.check is not None and given.check.is_last:
-        # The last check begins after the time in which a request can arrive.
+        # The last recheck begins after the time in which a request can arrive.
         step = _change(step, stray_attempt=False)
     # The call was pending, and has failed. Its undo runs as a precaution, say so that the user can't try a declined
     # payment again. The executor counts such a step as unknown.
-    if step.outcome is Outcome.REFUSED and step.call.reference:
-        step = _change(step, outcome=Outcome.UNKNOWN)
+    if step.outcome is CallOutcome.REFUSED and step.call.reference:
+        step = _change(step, outcome=CallOutcome.UNKNOWN)
     if given.call.undo_reference is None:
-        # This is no poll of a pending undo, so the saga no longer waits for what was pending.
+        # This is not a poll of a pending undo, so the saga no longer waits for what was pending.
         step = _change(step, pending=None)
 
     undo_no = step.undo_no
     if not undo_no:
         undo_no = 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
-    return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
+    return _change(step, compensation=CompensationStatus.PENDING, undo_no=undo_no, undo_started=when)
 
 
 def _step_from_undo(given: UndoInput, when: datetime) -> RecordedStep:
@@ -343,7 +351,7 @@ def _step_from_undo(given: UndoInput, when: datetime) -> RecordedStep:
         # The undo's own key, and an operator's decision to overwrite a conflict, are no part of the call.
         call=given.call.model_copy(update={"key": given.call.step_key, "overwrite": None}),
         args=given.args,
-        outcome=Outcome.DONE if has_answered else Outcome.UNKNOWN,
+        outcome=CallOutcome.DONE if has_answered else CallOutcome.UNKNOWN,
         result=given.result,
         snapshot=given.snapshot,
         started=when,
@@ -368,7 +376,7 @@ async def _close_forward(
     is_unconfirmed = call.given.if_lost and _was_not_taken(event)
     if not call.given.repeated and not is_unconfirmed:
         return step
-    outcome = Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome
+    outcome = CallOutcome.UNKNOWN if step.outcome is CallOutcome.REFUSED else step.outcome
     return _change(step, outcome=outcome, stray_attempt=True)
 
 
@@ -378,18 +386,18 @@ async def _close_attempt(
     """Return a step with the outcome of one activity of its call. After a timeout, it stays unknown."""
     # In the histories of 0.4, an activity may have had several attempts, of which no process has taken the last.
     if _was_not_taken(event) and task.retry_policy.maximum_attempts == 1:
-        return _change(step, outcome=Outcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
+        return _change(step, outcome=CallOutcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
 
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         output = await decode(converter, event.activity_task_completed_event_attributes.result, StepOutput)
-        return _answered(step, output, when)
+        return _with_response(step, output, when)
 
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
         is_refused = failure.application_failure_info.type == REFUSED
         return _change(
             step,
-            outcome=Outcome.REFUSED if is_refused else Outcome.UNKNOWN,
+            outcome=CallOutcome.REFUSED if is_refused else CallOutcome.UNKNOWN,
             stray_attempt=not is_refused,
             ended=when,
             message=truncated(await failure_message(converter, failure)),
@@ -403,8 +411,8 @@ def _was_not_taken(event: HistoryEvent) -> bool:
     return timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START
 
 
-def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
-    """Return a step with its call's answer: a result, a failure, or that the call is pending."""
+def _with_response(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
+    """Return a step with its call's response: a result, a failure, or that the call is pending."""
     # In 0.4, Temporal retried an attempt that got no definite answer within its activity.
     step = _change(step, stray_attempt=output.attempt > step.call.attempt)
     if output.pending is not None:
@@ -413,10 +421,10 @@ def _answered(step: RecordedStep, output: StepOutput, when: datetime) -> Recorde
     step = _change(step, result=output.result, snapshot=output.snapshot or step.snapshot, ended=when)
     failure = output.failure
     if failure is None:
-        return _change(step, outcome=Outcome.DONE)
+        return _change(step, outcome=CallOutcome.DONE)
 
     step = _change(step, outcome=failure.outcome, partly_done=failure.partly_done, message=failure.message)
-    # An answer has this kind of failure only if the tool has raised ``AtLeastPartlyDone``.
+    # An output has this kind of failure only if the tool raised ``AtLeastPartlyDone``.
     if failure.kind is CauseKind.UNKNOWN:
         # The result names only a part of what the call may have done, so the call counts as unanswered.
         step = _change(step, result=None, known_part=output.result, stray_attempt=True)
@@ -440,7 +448,7 @@ async def _close_probe(
     # A call that has landed without a usable result, say a result that is too large, stays unknown.
     if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
-    return _change(step, outcome=Outcome.DONE, result=probed.result, snapshot=probed.snapshot or step.snapshot)
+    return _change(step, outcome=CallOutcome.DONE, result=probed.result, snapshot=probed.snapshot or step.snapshot)
 
 
 def _awaiting(step: RecordedStep, pending: Pending, when: datetime) -> RecordedStep:
@@ -454,23 +462,23 @@ def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when:
     if result is None and not failure:
         return step
     if result is not None:
-        outcome = Outcome.DONE
+        outcome = CallOutcome.DONE
     elif step.stray_attempt:
         # This request has failed, but that of an earlier attempt may still take effect.
-        outcome = Outcome.UNKNOWN
+        outcome = CallOutcome.UNKNOWN
     else:
-        outcome = Outcome.REFUSED
+        outcome = CallOutcome.REFUSED
     return _change(step, outcome=outcome, result=result, message=failure, pending=None, ended=when)
 
 
-async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery | None:
+async def completion_in(event: HistoryEvent, converter: DataConverter) -> ValidatedCompletion | None:
     """Return the final completion (``done`` or ``failed``) that this event accepted as an update, if any."""
     update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
     if update.name != COMPLETE:
         return None
-    delivery = await decode(converter, update.args, Delivery)
-    is_hint = delivery.completion.status == "changed"
-    return None if is_hint else delivery
+    received = await decode(converter, update.args, ValidatedCompletion)
+    is_hint = received.completion.status == "changed"
+    return None if is_hint else received
 
 
 async def _close_undo(
@@ -489,15 +497,15 @@ async def _close_undo(
             message = truncated(await failure_message(converter, failure))
         # After any other failure, the undo is tried again in the background.
         is_final = failure.application_failure_info.non_retryable
-        compensation = Compensation.FAILED if is_final else Compensation.PENDING
+        compensation = CompensationStatus.FAILED if is_final else CompensationStatus.PENDING
         return _change(step, compensation=compensation, undo_ended=when, message=message)
 
     undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     if undone.pending is not None:
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
-    # A check that finds nothing must not hide that an earlier undo has removed an effect.
+    # A recheck that finds nothing must not hide that an earlier undo has removed an effect.
     was_undone_before = step.check is not None and step.check.was_undone
-    compensation = Compensation.DONE if undone.effective or was_undone_before else Compensation.NOOP
+    compensation = CompensationStatus.DONE if undone.effective or was_undone_before else CompensationStatus.NOOP
     return _change(step, compensation=compensation, evidence=undone.evidence, undo_ended=when, pending=None)
 
 

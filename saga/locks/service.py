@@ -1,7 +1,7 @@
 """The workflows that keep the lock tables, and the activities by which sagas reach them.
 
 A lock must outlive any worker, so its table (``table.py``) is the state of a workflow. Eight such workflows, the
-*shards*, share the lock names. Only the end of a step or of its saga releases a lock, and never a timer::
+shards, share the lock names. Only the end of a step or of its saga releases a lock, and never a timer::
 
     saga A    activity "request_locks"  -->  update: granted
     saga B    activity "request_locks"  -->  update: waiting
@@ -10,7 +10,7 @@ A lock must outlive any worker, so its table (``table.py``) is the state of a wo
 Sagas on any task queue share the locks, and none of these queues is sure to have a worker. So the workflows have their
 own queue, which a process begins to serve when it first needs a lock.
 
-An operator may terminate such a workflow, or *reset* it to an earlier event. The next run then has no table, or an old
+An operator may terminate such a workflow, or reset it to an earlier event. The next run then has no table, or an old
 one, and recovers the table from the closed runs.
 """
 
@@ -39,13 +39,13 @@ from temporalio.exceptions import ApplicationErrorCategory as Category
 from temporalio.service import RPCError, RPCStatusCode, ServiceClient
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from countermand.saga.history.requests import if_found, update_shared
 from countermand.saga.history.runs import holds_locks
 from countermand.saga.history.steps import decode
-from countermand.saga.locks.table import Answer, LockTable, Release, Request
-from countermand.saga.model.in_workflow import recorded_answer, workflow_logger
+from countermand.saga.history.temporal_queries import if_found, update_shared
+from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse, LockTable
 from countermand.saga.model.local_activities import attempt_timeout, run_local_activity
-from countermand.saga.model.locks import Wait, loses_deadlock
+from countermand.saga.model.lock_names import WaitForEdge, loses_deadlock
+from countermand.saga.model.workflow_helpers import recorded_flag, workflow_logger
 
 LOCKS = "countermand/locks"
 """The task queue of the workflows."""
@@ -53,7 +53,7 @@ LOCKS = "countermand/locks"
 SHARDS = tuple(f"{LOCKS}/{no}" for no in range(8))
 """The ids of the lock workflows. Changing their number would map the locks of open sagas to the wrong ones."""
 
-ANSWER = "countermand.lock_answer"
+LOCK_RESPONSE = "countermand.lock_answer"
 """The signal that ends a saga's wait."""
 
 RELEASE_LOCKS = "countermand.release_locks"
@@ -91,9 +91,9 @@ class LocksWorkflow:
     def __init__(self, table: LockTable | None) -> None:
         self._table = table
         # The releases that have arrived while this run had no table.
-        self._releases: list[Release] = []
+        self._releases: list[LockRelease] = []
         # Who waits for whom in this shard, for the query by which deadlocks are found.
-        self._waits: list[Wait] = []
+        self._waits: list[WaitForEdge] = []
         # The tasks that signal a grant, and the ids of the requests whose sagas have no other way to know of theirs.
         self._signalling: set[asyncio.Task[None]] = set()
         self._unconfirmed: set[str] = set()
@@ -120,25 +120,25 @@ class LocksWorkflow:
         workflow.continue_as_new(kept)
 
     @workflow.update(name="countermand.request_locks")
-    def request(self, request: Request) -> Answer | None:
-        """Answer at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
+    def request(self, request: LockRequest) -> LockResponse | None:
+        """Respond at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
         table = self._valid_table()
         if table is None:
             return None
-        # If a signal is on its way to this saga, the saga learns of its grant from this answer too.
+        # If a signal is on its way to this saga, the saga learns of its grant from this response too.
         self._unconfirmed.discard(request.id)
         table.add(request, workflow.time())
 
-        answer = self._advance(table, asking=request.id).get(request.id)
-        if answer is None:
+        response = self._advance(table, asking=request.id).get(request.id)
+        if response is None:
             # The request was not waiting, so it is a repeat of one that holds its locks.
-            answer = Answer(request=request.id, state="granted", table=table.id)
+            response = LockResponse(request=request.id, state="granted", table=table.id)
         # The table's version of the request has its extended deadline.
         stored = table.waiting.get(request.id) or table.holds[request.id]
-        return _with_time_left(answer, stored)
+        return _with_time_left(response, stored)
 
     @workflow.signal(name=RELEASE_LOCKS)
-    def release(self, release: Release) -> None:
+    def release(self, release: LockRelease) -> None:
         """Release locks, and withdraw requests. Without a table, the release is kept until one has been recovered."""
         if table := self._valid_table():
             _apply(release, table)
@@ -152,29 +152,29 @@ class LocksWorkflow:
         return self._table
 
     @workflow.query(name="countermand.lock_waits")
-    def waits(self) -> list[Wait]:
+    def waits(self) -> list[WaitForEdge]:
         """List which sagas wait for which, so that deadlocks can be found."""
         return self._waits
 
     def _valid_table(self) -> LockTable | None:
         """The table, unless a reset has set it back: an old table would grant locks that other sagas hold by now.
 
-        A reset can have happened before any workflow task, so each task records its own answer.
+        A reset can have happened before any workflow task, so each task records its own flag.
         """
         info = workflow.info()
-        question = f"reset before event {info.get_current_history_length()}"
+        flag = f"reset before event {info.get_current_history_length()}"
         was_reset = info.run_id != info.original_execution_run_id
-        if self._table and recorded_answer(question, answer=was_reset):
+        if self._table and recorded_flag(flag, value=was_reset):
             self._table = None
             self._waits = []
         return self._table
 
-    def _advance(self, table: LockTable, asking: str = "") -> dict[str, Answer]:
+    def _advance(self, table: LockTable, asking: str = "") -> dict[str, LockResponse]:
         """Drop the requests that have expired, grant what is free, and signal each grant to its saga.
 
         Args:
             table: The valid table.
-            asking: The id of the request whose update is being handled. That request gets its answer from the update,
+            asking: The id of the request whose update is being handled. That request gets its response from the update,
                 so it needs no signal, and it is not dropped even if its time is over.
 
         Returns:
@@ -185,28 +185,28 @@ class LocksWorkflow:
             for request_id, request in table.waiting.items()
             if request.until > workflow.now() or request_id == asking
         }
-        answers = table.advance()
+        responses = table.advance()
         table.extend_waits(workflow.now())
-        self._waits = [answer.wait for answer in answers.values() if answer.wait]
+        self._waits = [response.wait for response in responses.values() if response.wait]
 
-        for request_id, answer in answers.items():
-            if answer.state == "granted" and request_id != asking:
+        for request_id, response in responses.items():
+            if response.state == "granted" and request_id != asking:
                 self._unconfirmed.add(request_id)
-                task = asyncio.create_task(self._signal_grant(table.holds[request_id], answer))
+                task = asyncio.create_task(self._signal_grant(table.holds[request_id], response))
                 self._signalling.add(task)
                 task.add_done_callback(self._signalling.remove)
-        return answers
+        return responses
 
-    async def _signal_grant(self, request: Request, answer: Answer) -> None:
+    async def _signal_grant(self, request: LockRequest, response: LockResponse) -> None:
         """Signal a grant to the workflow that waits. If that workflow is gone, the next waiter gets the locks."""
-        answer = _with_time_left(answer, request)
+        response = _with_time_left(response, request)
         try:
-            await workflow.get_external_workflow_handle(request.workflow_id).signal(ANSWER, answer)
+            await workflow.get_external_workflow_handle(request.workflow_id).signal(LOCK_RESPONSE, response)
         except FailureError:
             # A waiter that knew of the grant may have made its call, so its recovery needs the locks. It can know in
             # two ways: it has asked again meanwhile, or it has had this signal from the run before a reset.
             if request.id in self._unconfirmed and self._valid_table():
-                self.release(Release(keys=(request.id,), at=request.at))
+                self.release(LockRelease(keys=(request.id,), at=request.at))
         finally:
             self._unconfirmed.discard(request.id)
 
@@ -221,12 +221,12 @@ async def _recover_table() -> LockTable:
     )
 
 
-def _with_time_left(answer: Answer, request: Request) -> Answer:
-    """Add to an answer how long its request may still wait, by this workflow's clock."""
-    return answer.model_copy(update={"left": max(request.until - workflow.now(), timedelta())})
+def _with_time_left(response: LockResponse, request: LockRequest) -> LockResponse:
+    """Add to a response how long its request may still wait, by this workflow's clock."""
+    return response.model_copy(update={"left": max(request.until - workflow.now(), timedelta())})
 
 
-def _apply(release: Release, table: LockTable) -> None:
+def _apply(release: LockRelease, table: LockTable) -> None:
     """Apply a release. If another table has granted its locks, that table was lost, which shows only now."""
     if release.table and release.table != table.id:
         workflow_logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
@@ -262,21 +262,21 @@ class LockService:
 
     @activity.defn(name=REQUEST_LOCKS)
     @attempt_timeout(_ATTEMPT_TIMEOUT)
-    async def request(self, shard: str, request: Request, is_only: bool) -> Answer:
+    async def request(self, shard: str, request: LockRequest, is_only: bool) -> LockResponse:
         """Request locks, and find out whether the request has to give way in a deadlock.
 
         ``is_only``: this is the saga's only request, so no saga waits for it, and it can't be part of a deadlock.
         """
         client = self._ensure_worker(activity.client())
-        answer = await self._request_past_ended_sagas(client, shard, request)
+        response = await self._request_past_ended_sagas(client, shard, request)
 
-        state = answer.state
-        if answer.wait is not None and not is_only and loses_deadlock(answer.wait, await _waits(client)):
+        state = response.state
+        if response.wait is not None and not is_only and loses_deadlock(response.wait, await _waits(client)):
             state = "deadlocked"
         # The saga has no use for the details of other sagas, which would stay in its history.
-        return answer.model_copy(update={"state": state, "wait": None, "holds": ()})
+        return response.model_copy(update={"state": state, "wait": None, "holds": ()})
 
-    async def _request_past_ended_sagas(self, client: Client, shard: str, request: Request) -> Answer:
+    async def _request_past_ended_sagas(self, client: Client, shard: str, request: LockRequest) -> LockResponse:
         """Send a request. If a saga that blocks it has ended without a release, release its locks and ask again."""
         start = partial(
             WithStartWorkflowOperation,
@@ -288,19 +288,19 @@ class LockService:
             task_timeout=_TASK_TIMEOUT,
         )
         while True:
-            answer: Answer | None = await update_shared(client, start, LocksWorkflow.request, request)
-            if answer is None:
+            response: LockResponse | None = await update_shared(client, start, LocksWorkflow.request, request)
+            if response is None:
                 # The workflow is recovering its table, and Temporal retries this activity.
                 raise ApplicationError(f"{shard} is starting", category=Category.BENIGN)
-            abandoned = [hold for hold in answer.holds if not await holds_locks(activity.client(), hold.workflow_id)]
+            abandoned = [hold for hold in response.holds if not await holds_locks(activity.client(), hold.workflow_id)]
             if not abandoned:
-                return answer
+                return response
             for hold in abandoned:
-                await self.release(shard, Release(keys=(hold.id,), at=hold.at))
+                await self.release(shard, LockRelease(keys=(hold.id,), at=hold.at))
 
     @activity.defn(name=RELEASE_LOCKS)
     @attempt_timeout(_ATTEMPT_TIMEOUT)
-    async def release(self, shard: str, release: Release) -> None:
+    async def release(self, shard: str, release: LockRelease) -> None:
         """Send a release, and start its workflow if that is closed."""
         client = self._ensure_worker(activity.client())
         await client.start_workflow(
@@ -343,7 +343,7 @@ class LockService:
         return self._workers[namespace].worker.client
 
 
-async def _waits(client: Client) -> list[Wait]:
+async def _waits(client: Client) -> list[WaitForEdge]:
     """Who waits for whom, in all shards.
 
     A shard that does not exist, or does not answer in time, is left out. A deadlock that is missed for that reason is
@@ -353,10 +353,10 @@ async def _waits(client: Client) -> list[Wait]:
         client.get_workflow_handle(shard).query(LocksWorkflow.waits, rpc_timeout=timedelta(seconds=1))
         for shard in SHARDS
     ]
-    waits: list[Wait] = []
-    for answer in await asyncio.gather(*queries, return_exceptions=True):
-        if isinstance(answer, list):
-            waits += answer
+    waits: list[WaitForEdge] = []
+    for response in await asyncio.gather(*queries, return_exceptions=True):
+        if isinstance(response, list):
+            waits += response
     return waits
 
 
@@ -369,13 +369,13 @@ async def _last_table() -> LockTable:
     to that run, or to a later one, are applied again.
     """
     client = activity.client()
-    releases: list[Release] = []
+    releases: list[LockRelease] = []
     async for run in _earlier_runs(client, activity.info()):
         events = (await run.fetch_history()).events
         for event in events:
             signal = event.workflow_execution_signaled_event_attributes
             if signal.signal_name == RELEASE_LOCKS:
-                releases.append(await decode(client.data_converter, signal.input, Release))
+                releases.append(await decode(client.data_converter, signal.input, LockRelease))
 
         table = await _table_of(client, run, events)
         if table is not None:

@@ -15,14 +15,14 @@ from typing import Literal, NamedTuple
 
 from pydantic import BaseModel
 
-from countermand.saga.model.locks import Wait
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.lock_names import WaitForEdge
+from countermand.saga.model.types import FrozenModel
 
 _TICK = 1e-6
 """The least time between the arrivals of two requests, in seconds."""
 
 
-class Request(Frozen):
+class LockRequest(FrozenModel):
     """Asks one table for the locks of some steps, all or none. Repeating it keeps its place in the queue.
 
     Attributes:
@@ -55,7 +55,7 @@ class Request(Frozen):
         return sorted({name for names in self.steps.values() for name in names})
 
 
-class Release(Frozen):
+class LockRelease(FrozenModel):
     """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
 
     Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
@@ -66,7 +66,7 @@ class Release(Frozen):
     table: str = ""
 
 
-class Answer(Frozen):
+class LockResponse(FrozenModel):
     """The state of a request. Unless it is granted, it waits for ``lock``, behind the workflow ``behind``.
 
     Attributes:
@@ -86,37 +86,37 @@ class Answer(Frozen):
     same_user: bool = False
     place: int = 1
     left: timedelta | None = None
-    wait: Wait | None = None
-    holds: tuple[Request, ...] = ()
+    wait: WaitForEdge | None = None
+    holds: tuple[LockRequest, ...] = ()
 
 
-class _Place(NamedTuple):
-    """A saga's place in the queue of one lock.
+class _QueuePosition(NamedTuple):
+    """A saga's position in the queue of one lock.
 
     Attributes:
         no: How many sagas are ahead of it.
-        ahead: The first request of the queue, and the one just before this place; empty for the first place.
+        ahead: The first request of the queue, and the one just before this saga; empty at the head of the queue.
     """
 
     no: int
-    ahead: list[Request]
+    ahead: list[LockRequest]
 
 
-class _Blocker(NamedTuple):
+class _BlockingRequest(NamedTuple):
     """A request that is ahead of another one in the queue of a lock."""
 
     lock: str
-    request: Request
+    request: LockRequest
 
 
 class LockTable(BaseModel):
     """Granted and waiting requests by id, in order of arrival. ``id`` stays the same until the table is lost."""
 
     id: str
-    holds: dict[str, Request] = {}
-    waiting: dict[str, Request] = {}
+    holds: dict[str, LockRequest] = {}
+    waiting: dict[str, LockRequest] = {}
 
-    def add(self, request: Request, now: float) -> None:
+    def add(self, request: LockRequest, now: float) -> None:
         """Queue a request, unless it is known."""
         if request.id in self.holds or request.id in self.waiting:
             return
@@ -127,7 +127,7 @@ class LockTable(BaseModel):
             since = max(since, other.since + _TICK)
         self.waiting[request.id] = request.model_copy(update={"since": since})
 
-    def release(self, release: Release) -> None:
+    def release(self, release: LockRelease) -> None:
         """Drop the requests that a release names, and remove the steps that it names from other requests."""
         keys = set(release.keys)
         for requests in (self.holds, self.waiting):
@@ -139,57 +139,57 @@ class LockTable(BaseModel):
                 elif len(remaining) < len(request.steps):
                     requests[request.id] = request.model_copy(update={"steps": remaining})
 
-    def advance(self) -> dict[str, Answer]:
+    def advance(self) -> dict[str, LockResponse]:
         """Grant what is free. Returns the state of every request that was waiting."""
-        places = self._places()
-        answers: dict[str, Answer] = {}
+        positions = self._positions()
+        responses: dict[str, LockResponse] = {}
         for request in list(self.waiting.values()):
-            blockers: list[_Blocker] = []
-            furthest_place = 0
+            blockers: list[_BlockingRequest] = []
+            furthest_position = 0
             for name in request.names:
-                place = places[name, request.owner]
-                blockers += [_Blocker(name, other) for other in place.ahead]
-                furthest_place = max(furthest_place, place.no)
+                position = positions[name, request.owner]
+                blockers += [_BlockingRequest(name, other) for other in position.ahead]
+                furthest_position = max(furthest_position, position.no)
 
             if blockers:
-                answers[request.id] = self._still_waiting(request, blockers, furthest_place)
+                responses[request.id] = self._still_waiting(request, blockers, furthest_position)
             else:
                 self.holds[request.id] = self.waiting.pop(request.id)
-                answers[request.id] = Answer(request=request.id, state="granted", table=self.id)
-        return answers
+                responses[request.id] = LockResponse(request=request.id, state="granted", table=self.id)
+        return responses
 
-    def _places(self) -> dict[tuple[str, str], _Place]:
-        """The place of each saga in each queue, by the lock's name and the saga. All its requests share that place.
+    def _positions(self) -> dict[tuple[str, str], _QueuePosition]:
+        """Each saga's position in each queue, by lock name and saga. All of a saga's requests share that position.
 
-        A place names only two of the requests ahead of it. It waits for the others through the one just before it.
+        A position names only two of the requests ahead of it. It waits for the others through the one just before it.
         """
-        queues = defaultdict[str, list[Request]](list)
-        places: dict[tuple[str, str], _Place] = {}
+        queues = defaultdict[str, list[LockRequest]](list)
+        positions: dict[tuple[str, str], _QueuePosition] = {}
         for request in (*self.holds.values(), *self.waiting.values()):
             for name in request.names:
-                if (name, request.owner) in places:
+                if (name, request.owner) in positions:
                     continue
                 queue = queues[name]
                 ahead = [queue[0], queue[-1]] if queue else []
-                places[name, request.owner] = _Place(no=len(queue), ahead=ahead)
+                positions[name, request.owner] = _QueuePosition(no=len(queue), ahead=ahead)
                 queue.append(request)
-        return places
+        return positions
 
-    def _still_waiting(self, request: Request, blockers: list[_Blocker], place: int) -> Answer:
-        """The answer to a request that is blocked. It names a saga that holds a lock, or else one that queues."""
+    def _still_waiting(self, request: LockRequest, blockers: list[_BlockingRequest], position: int) -> LockResponse:
+        """The response to a request that is blocked. It names a saga that holds a lock, or else one that queues."""
         holders = [blocker for blocker in blockers if blocker.request.id in self.holds]
         shown = holders[0] if holders else blockers[0]
         blocking_sagas = sorted({blocker.request.owner for blocker in blockers})
         # One request may block several locks.
         holds_by_id = {holder.request.id: holder.request for holder in holders}
-        return Answer(
+        return LockResponse(
             request=request.id,
             state="waiting",
             lock=shown.lock,
             behind=shown.request.workflow_id,
-            place=place,
+            place=position,
             same_user=shown.request.user == request.user,
-            wait=Wait(request.since, request.owner, tuple(blocking_sagas)),
+            wait=WaitForEdge(request.since, request.owner, tuple(blocking_sagas)),
             holds=tuple(holds_by_id.values()),
         )
 
@@ -203,7 +203,7 @@ class LockTable(BaseModel):
                 self.holds[hold.id] = hold.model_copy(update={"granted": now})
 
         # A saga may hold a lock through several requests. It has been the holder since the first of them.
-        first_holds: dict[str, Request] = {}
+        first_holds: dict[str, LockRequest] = {}
         for hold in self.holds.values():
             for name in hold.names:
                 first_holds.setdefault(name, hold)

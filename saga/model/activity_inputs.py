@@ -1,7 +1,7 @@
 """Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos.
 
-A *probe* asks a provider whether a call took effect. A ``snapshot`` is what the saga has read of the object that a call
-changes. ``left_out`` has the digests of arguments and a result that were too large to pass on.
+A ``snapshot`` holds what the saga read of the object that a call changes. ``left_out`` holds the digests of arguments
+and a result that were too large to pass on.
 """
 
 import re
@@ -13,18 +13,18 @@ from pydantic import Field
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
-    Frozen,
+    CallOutcome,
+    FrozenModel,
     JsonObject,
+    OptionalPayloadRef,
     OptionalSnapshot,
-    Outcome,
     Principal,
     ProbeAnswer,
-    Reference,
     StepContext,
     Text,
-    Undone,
+    UndoResult,
 )
 
 STEP = "step:"
@@ -45,7 +45,7 @@ NOT_LOST = "NotLost"
 NOT_CALLED = "not_called"
 """The detail of a ``REFUSED`` failure whose call has not reached its provider."""
 
-Evidence = Literal["returned", "verified", "doubtful"]
+UndoEvidence = Literal["returned", "verified", "doubtful"]
 """The evidence that an effect is gone. ``returned``: its undo returned. ``verified``: its probe confirms it too.
 
 ``doubtful``: the call was done, but the undo or the probe did not find it. The provider may not show it yet.
@@ -58,21 +58,21 @@ RESERVE_LIMIT = "reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit."""
 
 
-class StepInput(Frozen):
+class StepInput(FrozenModel):
     """The input of a forward call, a read or a probe. With ``left_out``, a probe reads the rest from the history.
 
     Attributes:
-        repeated: An earlier attempt has got no answer, and may still take effect.
+        repeated: An earlier attempt got no response, and may still take effect.
         sending: For a call on the queue of a single process, how many activities it has had before this one.
         if_lost: The call must be made only if that process has not received the previous one of those activities.
         has_rate_slot: The saga has waited for the slot that an earlier activity reserved at the rate limit.
-        recovering: What the probe finds takes the place of the call's lost answer.
+        recovering: What the probe finds replaces the call's lost response.
     """
 
     call: StepContext
     args: JsonObject
     snapshot: OptionalSnapshot = None
-    left_out: Reference = None
+    left_out: OptionalPayloadRef = None
     repeated: bool = False
     sending: int = Field(default=0, exclude_if=not_)
     if_lost: bool = Field(default=False, exclude_if=not_)
@@ -80,15 +80,15 @@ class StepInput(Frozen):
     recovering: bool = Field(default=False, exclude_if=not_)
 
 
-class CallFailure(Frozen):
-    """Why a call that returned an answer did not succeed. With the outcome ``unknown``, its undo runs.
+class CallFailure(FrozenModel):
+    """Why a call that returned a response did not succeed. With the outcome ``unknown``, its undo runs.
 
     ``busy``: the attempt has had no effect, and a later one may succeed. ``retry_after``: the provider's delay, if any.
     ``rate_slot_in``: the call was not made, and has reserved the slot of its rate limit that comes after this time.
     """
 
     message: Text
-    outcome: Outcome = Outcome.UNKNOWN
+    outcome: CallOutcome = CallOutcome.UNKNOWN
     kind: CauseKind = CauseKind.REFUSED
     busy: bool = False
     retry_after: timedelta | None = None
@@ -98,11 +98,11 @@ class CallFailure(Frozen):
     def partly_done(self) -> bool:
         """Whether the call may have had only part of its effect, so that a probe can't prove it complete."""
         # With the kind ``limit``, the call was complete, and only its result could not be stored, say for its size.
-        return self.outcome is Outcome.UNKNOWN and self.kind is not CauseKind.LIMIT
+        return self.outcome is CallOutcome.UNKNOWN and self.kind is not CauseKind.LIMIT
 
 
-class StepOutput(Frozen):
-    """The answer to a forward call, and the attempt that got it.
+class StepOutput(FrozenModel):
+    """The response to a forward call, and the attempt that got it.
 
     ``has_equal_effect``: the call was not made, because its probe already finds an effect. The saga sends it again.
     """
@@ -115,13 +115,13 @@ class StepOutput(Frozen):
     has_equal_effect: bool = Field(default=False, exclude_if=not_)
 
 
-class Check(Frozen):
+class UndoRecheck(FrozenModel):
     """A repetition of an undo, for an effect that has arrived, or has become visible, since the undo before it.
 
     Attributes:
-        no: Its place among the step's checks, from 1.
+        no: Its position among the step's rechecks, from 1.
         is_last: Whether it began after the time in which an effect can arrive or be hidden.
-        was_undone: Whether an earlier undo or check had an effect.
+        was_undone: Whether an earlier undo or recheck had an effect.
         key_suffix: What tells its idempotency key from that of the step's first undo.
     """
 
@@ -131,7 +131,7 @@ class Check(Frozen):
     key_suffix: str = ""
 
 
-class UndoInput(Frozen):
+class UndoInput(FrozenModel):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
     Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories.
@@ -142,23 +142,23 @@ class UndoInput(Frozen):
     args: JsonObject
     result: JsonObject | None
     snapshot: OptionalSnapshot = None
-    left_out: Reference = None
-    check: Check | None = Field(default=None, exclude_if=lambda check: check is None)
+    left_out: OptionalPayloadRef = None
+    check: UndoRecheck | None = Field(default=None, exclude_if=lambda check: check is None)
 
     @property
-    def is_last_check(self) -> bool:
-        """Whether no check follows this undo, whatever it finds."""
+    def is_last_recheck(self) -> bool:
+        """Whether no recheck follows this undo, whatever it finds."""
         return self.check is not None and self.check.is_last
 
 
-class UndoOutput(Undone):
+class UndoOutput(UndoResult):
     """The result of a compensation."""
 
     pending: _Unfinished = None
-    evidence: Evidence = "returned"
+    evidence: UndoEvidence = "returned"
 
 
-class ProbeOutput(Frozen):
+class ProbeOutput(FrozenModel):
     """A probe's answer, with the forward call's result if it landed and the result is not too large.
 
     ``too_early``: the answer is unknown only because the worker has an attempt that may still take effect.
@@ -174,13 +174,13 @@ class ProbeOutput(Frozen):
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
 
 
-class PriceInput(Frozen):
+class PriceInput(FrozenModel):
     """The arguments of a call that has not been made yet."""
 
     args: JsonObject
 
 
-class OwnsInput(Frozen):
+class OwnershipCheckInput(FrozenModel):
     """The ids that a call would use, and those that its session's tools returned; each as ``kind/id``."""
 
     principal: Principal
@@ -198,8 +198,8 @@ def probe_name(tool: ToolSpec) -> str:
     return f"{tool.name}.probe"
 
 
-class PreviewInput(Frozen):
-    """Names a committed step, whose tool is to look at what its undo would find. The saga's record has the rest."""
+class PreviewInput(FrozenModel):
+    """Names a committed step, whose undo is to be previewed. The saga's record has the rest."""
 
     tool: str
     saga_id: str
@@ -208,7 +208,7 @@ class PreviewInput(Frozen):
 
 
 def preview_name(tool_name: str) -> str:
-    """The type of the activity that looks at the effect of a committed call."""
+    """The type of the activity that previews the undo of a committed call."""
     return f"{tool_name}.preview"
 
 

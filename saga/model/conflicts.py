@@ -8,13 +8,13 @@ from typing import Self
 from pydantic import JsonValue
 
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 _LONGEST_VALUE = 200
 _MOST_SHOWN = 10
 
 
-class Difference(Frozen):
+class FieldDifference(FrozenModel):
     """One field, column or file in a conflict. Its values are masked, and long ones are cut.
 
     Attributes:
@@ -35,9 +35,9 @@ class Difference(Frozen):
         current = json.dumps(self.current, ensure_ascii=False)
         return f"{self.name or 'the value'} was {old} before the call and {ours} after it, and is {current} now"
 
-    def for_display(self) -> "Difference":
+    def for_display(self) -> "FieldDifference":
         """A copy whose values are masked and cut."""
-        return Difference(
+        return FieldDifference(
             name=self.name[:_LONGEST_VALUE],
             old=for_display(self.old, self.name),
             ours=for_display(self.ours, self.name),
@@ -45,7 +45,7 @@ class Difference(Frozen):
         )
 
 
-class Conflict(Frozen):
+class Conflict(FrozenModel):
     """What an undo has left alone.
 
     Attributes:
@@ -54,11 +54,11 @@ class Conflict(Frozen):
             no later change. It is empty if the undo can't overwrite them.
     """
 
-    differences: tuple[Difference, ...] = ()
+    differences: tuple[FieldDifference, ...] = ()
     fingerprint: str = ""
 
     @classmethod
-    def of(cls, differences: Sequence[Difference], *, can_be_overwritten: bool = True) -> Self:
+    def of(cls, differences: Sequence[FieldDifference], *, can_be_overwritten: bool = True) -> Self:
         """Build a conflict from differences with their whole values."""
         current_values = json.dumps([[each.name, each.current] for each in differences], sort_keys=True)
         fingerprint = hashlib.sha256(current_values.encode()).hexdigest()[:32] if can_be_overwritten else ""

@@ -1,4 +1,4 @@
-"""Where a tool's functions are defined. That tells a module's tool, which every process has, from a request's."""
+"""Where a tool's functions are defined. This distinguishes module-level tools from those created per request."""
 
 import inspect
 import sys

@@ -31,8 +31,8 @@ from temporalio.exceptions import ApplicationError, TemporalError
 from typing_extensions import override
 
 from countermand.saga.model.conflicts import Conflict
-from countermand.saga.model.reports import Cause, SagaReport, SagaState
-from countermand.saga.model.wording import NOT_AVAILABLE
+from countermand.saga.model.exception_formatting import NOT_AVAILABLE
+from countermand.saga.model.reports import RollbackCause, SagaReport, SagaState
 
 DECLARE_RESTORE = "if a backup was restored, stop all workers and run 'countermand admin restore'"
 
@@ -151,7 +151,7 @@ class PolicyRefused(ToolRefused):
         self.rule = rule
 
 
-class InvalidId(PolicyRefused):
+class UnownedResourceId(PolicyRefused):
     """The call has an id that no tool has returned, or that its user does not own. A model may have mistyped it."""
 
     def __init__(self, reason: str) -> None:
@@ -317,7 +317,7 @@ class SagaFailed(CountermandError):
         cause: Why it failed.
     """
 
-    def __init__(self, cause: Cause) -> None:
+    def __init__(self, cause: RollbackCause) -> None:
         super().__init__(cause.message)
         self.cause = cause
 
@@ -363,7 +363,7 @@ class AuditError(CountermandError):
     """An audit operation failed. The message says what is wrong and how to fix it."""
 
 
-class LogBehind(AuditError):
+class AuditLogRewound(AuditError):
     """The database of the audit log and the records has gone back in time, as after a restore that was not declared.
 
     Attributes:

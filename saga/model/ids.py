@@ -1,8 +1,8 @@
 """The ids that a saga derives: those of its steps, and those of the workflows that belong to it.
 
-Step 3 of the saga ``order-7`` has an id such as ``order-7:1a2b3c4d:3``. The middle part is the *execution*: Temporal
+Step 3 of the saga ``order-7`` has an id such as ``order-7:1a2b3c4d:3``. The middle part is the execution id: Temporal
 lets a closed workflow's id be used again, and the second ``order-7`` must not repeat the ids of the first.
-Providers get an idempotency key that is derived from this id: see ``keys.py``.
+Providers get an idempotency key that is derived from this id: see ``idempotency_keys.py``.
 """
 
 import re
@@ -32,7 +32,7 @@ LATE = "late/"
 """``late/<step id>/<attempt>`` starts the undo of an effect that arrived after its attempt was abandoned."""
 
 COMPLETION = "completion/"
-"""``completion/<step id>/<digest>`` delivers news about a pending call or undo."""
+"""``completion/<step id>/<digest>`` delivers the completion of a pending call or undo."""
 
 AUDIT = "audit/"
 """``audit/<workflow id>`` writes a workflow's entries to the audit log."""
@@ -40,8 +40,12 @@ AUDIT = "audit/"
 NOTIFY = "notify/"
 """``notify/<kind>/<subject>`` delivers a notification."""
 
-SWARM = "swarm/"
-"""``swarm/<batch>`` runs a batch."""
+BATCH = "batch/"
+"""``batch/<batch>`` is a batch's workflow."""
+
+BATCH_TYPE = "BatchWorkflow"
+BATCH_TYPES = frozenset({BATCH_TYPE, "Swarm"})
+"""The workflow types of batches. ``Swarm`` is that of 0.4, whose closed batches remain until their retention ends."""
 
 LIMITS = "limits/"
 """``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
@@ -55,11 +59,11 @@ RUN = "run-"
 HELD = "countermand.held"
 """The memo of a turn that waits for another release: what the workers' code lacks."""
 
-SWARM_QUEUE = "-swarm"
+BATCH_QUEUE = "-batch"
 """Ends the name of the task queue on which an application runs its batches."""
 
 
-_RESERVED_PREFIXES = (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, SWARM, REQUEST)
+_RESERVED_PREFIXES = (RECOVER, REVOKE, JOB, RESIDUALS, AUDIT, BATCH, REQUEST)
 
 # A saga's id begins with the name of its batch or conversation. ``countermand/`` and ``page/`` begin the ids of the
 # locks' workflows and of a batch's stored pages.

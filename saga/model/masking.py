@@ -24,7 +24,7 @@ from urllib.parse import unquote
 
 from pydantic import AfterValidator, BaseModel, JsonValue
 
-from countermand.saga.model.key_formats import find_keys
+from countermand.saga.model.secret_formats import find_keys
 
 CARD_NUMBER = "[card number left out]"
 SECRET = "[secret left out]"  # noqa: S105 - the placeholder, not a secret
@@ -275,8 +275,8 @@ _POSSIBLE_NAME = (
 )
 _ENDS_WITH_POSSIBLE_NAME = re.compile(rf"{_POSSIBLE_NAME}$")
 
-# A *container* is an object or a list in which every text is masked, such as "credentials" or "cookies".
-# "authorization" is none: in a payment, that is an object with ids and amounts.
+# Every string inside an object or list with one of these names, such as "credentials" or "cookies", is masked.
+# "authorization" is excluded: in a payment, that is an object with ids and amounts.
 _CONTAINER = rf"(?:(?:{_NAME}|(?i:token|cookie|credential|(?:recovery|backup)[_-]?code))[sS]?|(?<![a-z])(?i:auth))"
 _ENDS_WITH_CONTAINER = re.compile(rf"{_CONTAINER}$")
 _LABEL = re.compile(r"[\w.-]{1,80}")

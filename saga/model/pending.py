@@ -6,20 +6,20 @@ from typing import Annotated, Literal, Self
 from pydantic import AwareDatetime, Field, model_validator
 
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.keys import ParsedKey, parse_key
+from countermand.saga.model.idempotency_keys import ParsedKey, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
+from countermand.saga.model.serialization import EXACT_VALUE, canonical, violation
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
-from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, StepContext, Text
-from countermand.saga.model.values import EXACT_VALUE, canonical, violation
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, StepContext, Text
 
 COMPLETE = "countermand.complete"
-"""The update that hands a ``Delivery`` to the workflow that waits."""
+"""The update that hands a ``ValidatedCompletion`` to the workflow that waits."""
 
 _LONGEST_WAIT = timedelta(days=366)
 
 
-class Pending(Frozen):
+class Pending(FrozenModel):
     """What a call, an undo or a probe returns while the provider has accepted the request, but not finished it.
 
     Attributes:
@@ -46,7 +46,7 @@ class Pending(Frozen):
         if earlier is not None and earlier.key == call.key and earlier.reference == self.reference:
             # The same request is still pending. If each poll could move its deadline, the wait would never end.
             if not self.message:
-                # A poll's answer need not repeat the message and the URL that the user was given.
+                # A poll's response need not repeat the message and the URL that the user was given.
                 return earlier.model_copy()
             return earlier.model_copy(update={"message": self.message, "url": self.url})
 
@@ -63,7 +63,7 @@ class Pending(Frozen):
         )
 
 
-class Failed(Frozen):
+class Failed(FrozenModel):
     """What a probe or an undo returns if a pending request has failed permanently, without an effect.
 
     Attributes:
@@ -81,7 +81,7 @@ class StillPending(ToolError):
         self.pending = pending
 
 
-class Queued(Frozen):
+class Queued(FrozenModel):
     """What the caller of a tool with ``outbox=True`` gets in place of a result.
 
     Attributes:
@@ -93,7 +93,7 @@ class Queued(Frozen):
     note: str = "Not done yet: it runs when this transaction commits, or never. Do not call it again."
 
 
-class Completion(Frozen):
+class StepCompletion(FrozenModel):
     """A report that a pending call or undo has finished or changed.
 
     Attributes:
@@ -148,14 +148,14 @@ class Completion(Frozen):
         return canonical(self.model_dump(mode="json", exclude={"signature"}))
 
 
-class Delivery(Frozen):
+class ValidatedCompletion(FrozenModel):
     """A completion, and its result as the tool's model has validated it."""
 
-    completion: Completion
+    completion: StepCompletion
     result: JsonObject | None = None
 
 
-def step_of(completion: Completion) -> ParsedKey:
+def step_of(completion: StepCompletion) -> ParsedKey:
     """The step that a completion is about. Raises ``ValueError`` if its key names none."""
     key = parse_key(completion.key)
     if key is None or not key.execution:

@@ -7,15 +7,15 @@ from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import Cause, CauseKind
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.reports import CauseKind, RollbackCause
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject, Principal, SagaOptions
 
 PLANNED_SAGA = "PlannedSaga"
 """The type of the workflow that runs a plan. Its history begins with the plan."""
 
 
-class PlannedStep(Frozen):
+class PlannedStep(FrozenModel):
     """One tool call of a plan.
 
     Attributes:
@@ -31,7 +31,7 @@ class PlannedStep(Frozen):
     waive_approval: str | None = None
 
 
-class Plan(Frozen):
+class Plan(FrozenModel):
     """A fixed sequence of tool calls that runs as one saga, without a model. A refused call rolls it back.
 
     Attributes:
@@ -48,7 +48,7 @@ class Plan(Frozen):
 
     def irreversible_steps(self, tools: Mapping[str, ToolSpec]) -> int:
         """Count the plan's steps whose tool is irreversible."""
-        irreversible = {name for name, tool in tools.items() if tool.effect is Effect.IRREVERSIBLE}
+        irreversible = {name for name, tool in tools.items() if tool.effect is EffectKind.IRREVERSIBLE}
         steps = chain.from_iterable(self.groups())
         return sum(step.tool in irreversible for step in steps)
 
@@ -61,7 +61,7 @@ class InvalidArguments(SagaFailed):
     """A plan's arguments don't fit their tool."""
 
     def __init__(self, tool: ToolSpec, given: JsonObject, problem: str) -> None:
-        super().__init__(Cause(kind=CauseKind.INVALID, message=f"the plan's call of {tool.name}: {problem}"))
+        super().__init__(RollbackCause(kind=CauseKind.INVALID, message=f"the plan's call of {tool.name}: {problem}"))
         self.tool = tool
         self.given = given
 
@@ -114,11 +114,11 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, ToolSpec]]]) -> N
 
 def _check_not_after_pivot(tool: ToolSpec, earlier: Sequence[ToolSpec]) -> None:
     """Refuse a compensable step after an irreversible step. If it failed, the saga could not be rolled back."""
-    if tool.effect is not Effect.COMPENSABLE:
+    if tool.effect is not EffectKind.COMPENSABLE:
         return
     for other in earlier:
         # A call in the outbox is made only at the commit, wherever it is in the plan.
-        if other.effect is Effect.IRREVERSIBLE and not other.outbox:
+        if other.effect is EffectKind.IRREVERSIBLE and not other.outbox:
             raise invalid_plan(
                 f"the plan calls {tool.name} after {other.name}, which can't be undone: put {other.name} last"
             )
@@ -146,4 +146,4 @@ def _result_fields(tool: ToolSpec) -> set[str]:
 
 def invalid_plan(message: str) -> SagaFailed:
     """The error of a plan that can't be completed."""
-    return SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
+    return SagaFailed(RollbackCause(kind=CauseKind.INVALID, message=message))

@@ -10,8 +10,8 @@ from typing import Annotated, Literal, Self, TypeVar
 
 from pydantic import Field, StringConstraints, model_validator
 
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.values import MAX_INTEGER
+from countermand.saga.model.serialization import MAX_INTEGER
+from countermand.saga.model.types import FrozenModel
 
 _DIGITS = {
     **dict.fromkeys(("bif", "clp", "djf", "gnf", "isk", "jpy", "kmf", "krw", "pyg", "rwf", "ugx", "uyi", "vnd"), 0),
@@ -45,7 +45,7 @@ def in_minor_units(amount: Decimal, currency: str) -> Decimal:
     return amount.scaleb(_DIGITS.get(currency, 2))
 
 
-class Money(Frozen):
+class Money(FrozenModel):
     """An amount in integer minor units of a currency (ISO 4217, lower case), as large as JSON carries exactly.
 
     Its text, such as ``1,234.50 EUR``, is valid input too. So a result may serialize its amounts in that form, which a
@@ -69,7 +69,7 @@ class Money(Frozen):
         return in_major_units(self.amount, self.currency)
 
 
-class Limit(Frozen):
+class Limit(FrozenModel):
     """A limit on tool calls. A field that is None limits nothing.
 
     Attributes:
@@ -90,7 +90,7 @@ class Limit(Frozen):
         return self.count is not None or self.money is not None
 
 
-class Limits(Frozen):
+class Limits(FrozenModel):
     """How much may be spent. Calls that were refused or undone don't count.
 
     Attributes:
@@ -122,7 +122,7 @@ class Limits(Frozen):
         return self.saga.is_set or self.session.is_set or self.day.is_set
 
 
-class Policy(Frozen):
+class Policy(FrozenModel):
     """The rules for a saga's calls; the same for a graph, a plan and ``transaction()``.
 
     The default policy has no limits, but enforces everything that the tools declare.

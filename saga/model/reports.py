@@ -7,12 +7,12 @@ from typing import Self
 from pydantic import Field
 
 from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.exception_formatting import as_time, without_detail, without_json
 from countermand.saga.model.policy import Money
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, Sender, StepContext, Text
-from countermand.saga.model.wording import as_time, without_detail, without_json
+from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Sender, StepContext, Text
 
 
-class Compensation(StrEnum):
+class CompensationStatus(StrEnum):
     """The state of a step's undo.
 
     Attributes:
@@ -117,7 +117,7 @@ _PLAIN_CAUSES = {
 """What a customer reads instead of a message that may quote an exception."""
 
 
-class Cause(Frozen):
+class RollbackCause(FrozenModel):
     """Why a saga did not commit.
 
     Attributes:
@@ -149,7 +149,7 @@ class Cause(Frozen):
             return ""
         return f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
-    def for_customer(self, saga_id: str) -> "Cause":
+    def for_customer(self, saga_id: str) -> "RollbackCause":
         """Return the cause for a customer: without advice, and generic if its message may quote an exception."""
         if self.kind is CauseKind.REVOKED:
             # The message is the reason that was given for the audit log.
@@ -161,7 +161,7 @@ class Cause(Frozen):
         return self.model_copy(update={"message": message, "advice": ""})
 
 
-class StepReport(Frozen):
+class StepReport(FrozenModel):
     """One step of a saga's report.
 
     Attributes:
@@ -182,8 +182,8 @@ class StepReport(Frozen):
     key: str
     agent: str | None
     tool: str
-    outcome: Outcome | None
-    compensation: Compensation
+    outcome: CallOutcome | None
+    compensation: CompensationStatus
     undo_no: int | None
     queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
     verified: bool = False
@@ -193,21 +193,21 @@ class StepReport(Frozen):
     @property
     def is_finished(self) -> bool:
         """Whether the call has succeeded, and no undo has begun."""
-        return self.outcome is Outcome.DONE and self.compensation is Compensation.NONE
+        return self.outcome is CallOutcome.DONE and self.compensation is CompensationStatus.NONE
 
     @property
     def was_undone(self) -> bool:
         """Whether an undo has removed its effect. The undo of a refused call is only a precaution."""
-        return self.compensation is Compensation.DONE and self.outcome is not Outcome.REFUSED
+        return self.compensation is CompensationStatus.DONE and self.outcome is not CallOutcome.REFUSED
 
 
-class PendingStep(Frozen):
+class PendingStep(FrozenModel):
     """A call or an undo that its provider has not finished yet (see ``Pending``), or a call that is being recovered.
 
     Attributes:
         step_no: The step's number, from 1.
         tool: The tool's name.
-        key: The idempotency key by which a ``Completion`` identifies it.
+        key: The idempotency key by which a ``StepCompletion`` identifies it.
         undo: True if it is the step's undo that is pending.
         reference: The provider's id for the request; empty for a call that is being recovered.
         deadline: When the saga stops waiting.
@@ -278,7 +278,7 @@ class ResidualStatus(StrEnum):
     IN_EFFECT = "in_effect"
 
 
-class Residual(Frozen):
+class Residual(FrozenModel):
     """An effect that remains, or may remain, although its saga did not commit.
 
     Attributes:
@@ -309,7 +309,7 @@ class Residual(Frozen):
         return self.model_copy(update={"message": self.message.partition(": ")[0], "conflict": None})
 
 
-class ApprovalRequest(Frozen):
+class ApprovalRequest(FrozenModel):
     """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call.
 
     Attributes:
@@ -341,7 +341,7 @@ class ApprovalRequest(Frozen):
     requester: Sender = None
 
 
-class LockWait(Frozen):
+class LockWait(FrozenModel):
     """A lock that a step is waiting for.
 
     Attributes:
@@ -364,7 +364,7 @@ class LockWait(Frozen):
         return f"step {self.step_no} waits for the lock {self.lock}, held by {self.holder}"
 
 
-class PlanLine(Frozen):
+class DryRunStep(FrozenModel):
     """A step that a dry run would have made.
 
     Attributes:
@@ -390,7 +390,7 @@ class PlanLine(Frozen):
     point_of_no_return: bool
 
 
-class Replacement(Frozen):
+class ReplacedCall(FrozenModel):
     """A refused call that another call has replaced, so that its run could commit without it.
 
     Attributes:
@@ -411,7 +411,7 @@ class Replacement(Frozen):
         return f"{self.replaced_by} replaces {self.refused}, which was refused: {self.reason}"
 
 
-class SagaReport(Frozen):
+class SagaReport(FrozenModel):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
     Attributes:
@@ -430,15 +430,15 @@ class SagaReport(Frozen):
 
     id: str
     state: SagaState
-    cause: Cause | None = None
+    cause: RollbackCause | None = None
     cancelled: bool = False
     steps: tuple[StepReport, ...] = ()
-    replacements: tuple[Replacement, ...] = Field(default=(), exclude_if=lambda replacements: not replacements)
+    replacements: tuple[ReplacedCall, ...] = Field(default=(), exclude_if=lambda replacements: not replacements)
     residuals: tuple[Residual, ...] = ()
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
-    plan: tuple[PlanLine, ...] = Field(default=(), exclude_if=lambda plan: not plan)
+    plan: tuple[DryRunStep, ...] = Field(default=(), exclude_if=lambda plan: not plan)
 
     def for_customer(self) -> "SagaReport":
         """The report without the text of any exception."""
@@ -479,5 +479,5 @@ def can_go_forward(report: SagaReport) -> bool:
     if report.cause.kept or was_ended_by_others:
         return False
     all_effects_are_certain = all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
-    no_undo_has_begun = all(step.compensation is Compensation.NONE for step in report.steps)
+    no_undo_has_begun = all(step.compensation is CompensationStatus.NONE for step in report.steps)
     return all_effects_are_certain and no_undo_has_begun

@@ -22,7 +22,7 @@ STORED_MAX_BYTES = 20_000_000
 INLINE_BYTES = 128_000
 """The limit for the arguments and result in an undo's input; larger ones are read from the saga's histories."""
 
-CARRIED_BYTES = 512_000
+TRANSFER_BYTES = 512_000
 """The limit for all arguments and results that one workflow hands to another; each undo reads the others itself."""
 
 IN_FLIGHT_BYTES = 2_000_000

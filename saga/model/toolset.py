@@ -11,8 +11,8 @@ from temporalio import activity, client, worker, workflow
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
-from countermand.saga.model.extensions import BatchRecord, Models, Simulator
-from countermand.saga.model.tool import Declared, ToolSpec
+from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
+from countermand.saga.model.toolset_extensions import BatchRecord, Models, Simulator
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
@@ -68,10 +68,10 @@ class Toolset(Mapping[str, ToolSpec]):
 
     def __init__(
         self,
-        *members: "Declared | Toolset",
+        *members: "DeclaredTool | Toolset",
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], ToolSpec | None] | None = None,
-        registered: Callable[[], Mapping[str, Declared]] | None = None,
+        registered: Callable[[], Mapping[str, DeclaredTool]] | None = None,
         graph: str | None = None,
         batch_record: type[BatchRecord] | None = None,
         models: Models | None = None,
@@ -88,7 +88,7 @@ class Toolset(Mapping[str, ToolSpec]):
         self._finders = [recorded] if recorded else []
         self._registries = [registered] if registered else []
         self._tools: dict[str, ToolSpec] = {}
-        self._declared: dict[str, Declared] = {}
+        self._declared: dict[str, DeclaredTool] = {}
         self._lifespans: list[Lifespan] = []
         for member in members:
             self._add(member)
@@ -103,7 +103,7 @@ class Toolset(Mapping[str, ToolSpec]):
                     f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
                 )
 
-    def _add(self, member: "Declared | Toolset") -> None:
+    def _add(self, member: "DeclaredTool | Toolset") -> None:
         if isinstance(member, Toolset):
             self._include(member)
             return
@@ -156,7 +156,7 @@ class Toolset(Mapping[str, ToolSpec]):
         """The tools as they were given, for a graph: ``create_agent(model, TOOLS.declared)``."""
         return list(self._members().values())
 
-    def _members(self) -> dict[str, Declared]:
+    def _members(self) -> dict[str, DeclaredTool]:
         members = dict(self._declared)
         for registered in self._registries:
             for name, declared in registered().items():

@@ -7,8 +7,8 @@ from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
+from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.keys import parse_key
 from countermand.saga.model.masking import masked
 from countermand.saga.model.sizes import TEXT_BYTES, truncated
 
@@ -38,13 +38,13 @@ Text = Annotated[str, AfterValidator(_as_text)]
 """An explanation for people: masked, and truncated where it is too long for a payload."""
 
 
-class Frozen(BaseModel):
+class FrozenModel(BaseModel):
     """A pydantic model that is immutable and rejects unknown fields. Use it for a tool's arguments and results."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Effect(StrEnum):
+class EffectKind(StrEnum):
     """What a tool does to the world.
 
     Attributes:
@@ -58,7 +58,7 @@ class Effect(StrEnum):
     IRREVERSIBLE = "irreversible"
 
 
-class Outcome(StrEnum):
+class CallOutcome(StrEnum):
     """The outcome of a forward call.
 
     Attributes:
@@ -72,7 +72,7 @@ class Outcome(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Principal(Frozen):
+class Principal(FrozenModel):
     """The user and tenant on whose behalf a saga runs. The code that starts the saga sets it; a model can't.
 
     Attributes:
@@ -93,7 +93,7 @@ RecordedContext = tuple[tuple[str, str], ...]
 """The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
 
 
-class Snapshot(Frozen):
+class ObjectSnapshot(FrozenModel):
     """What a saga has read of the object of a call, so that its undo can tell the call's change from later ones.
 
     Attributes:
@@ -111,11 +111,11 @@ class Snapshot(Frozen):
     showed_no_change: bool = Field(default=False, exclude_if=lambda showed_no_change: not showed_no_change)
 
 
-OptionalSnapshot = Annotated[Snapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
+OptionalSnapshot = Annotated[ObjectSnapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
 """Set for a tool that declares ``read=``; not serialised otherwise."""
 
 
-class StepContext(Frozen):
+class StepContext(FrozenModel):
     """The context of one call to a tool, its undo or its probe.
 
     ``key`` is the idempotency key to send to the provider, a UUID. An undo has a key of its own, and finds the call's
@@ -162,7 +162,7 @@ class StepContext(Frozen):
     context: RecordedContext = Field(default=(), exclude_if=lambda context: not context)
     queue: str | None = Field(default=None, exclude_if=lambda queue: queue is None)
     environment: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=lambda environment: not environment)
-    snapshot: Snapshot | None = Field(default=None, exclude=True, repr=False)
+    snapshot: ObjectSnapshot | None = Field(default=None, exclude=True, repr=False)
     has_equal_effect: bool = Field(default=False, exclude_if=lambda has_equal: not has_equal)
     traceparent: str = Field(default="", exclude_if=lambda traceparent: not traceparent)
     overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
@@ -180,21 +180,21 @@ class StepContext(Frozen):
         return str(StepId(self.saga_id, self.execution, self.step_no))
 
 
-class LeftOut(Frozen):
+class PayloadRef(FrozenModel):
     """The digests that replace a step's arguments and result when these are too large to pass on from its history."""
 
     args: str
     result: str | None
 
 
-Reference = Annotated[LeftOut | None, Field(default=None, exclude_if=lambda value: value is None)]
+OptionalPayloadRef = Annotated[PayloadRef | None, Field(default=None, exclude_if=lambda value: value is None)]
 """Set where a step's arguments and result are left out; not serialised otherwise."""
 
 Sender = Annotated[str | None, Field(default=None, pattern=ID_PATTERN, exclude_if=lambda name: name is None)]
 """The account of the person who sent a message or a batch; not serialised if unknown."""
 
 
-class Undone(Frozen):
+class UndoResult(FrozenModel):
     """The result of an undo.
 
     Attributes:
@@ -223,7 +223,7 @@ class ProbeAnswer(StrEnum):
 
 
 @dataclass(frozen=True)
-class Probed(Generic[ResultT]):
+class ProbeResult(Generic[ResultT]):
     """The result of a probe.
 
     Attributes:
@@ -244,7 +244,7 @@ BACKGROUND_RECOVERY_TIMEOUT = timedelta(minutes=10)
 """The default ``recovery_timeout`` of a run for which a person waits, and of a batch's line."""
 
 
-class SagaOptions(Frozen):
+class SagaOptions(FrozenModel):
     """How a saga runs; travels in the workflow's start input.
 
     Attributes:

@@ -6,14 +6,14 @@ own tools, and none of those that the application or Countermand itself needs.
 The time limit of a call is for its provider. It does not run while the tool's code waits for a thread, or for the
 application's busy event loop::
 
-    the activity starts          the tool's code starts                  no answer
+    the activity starts          the tool's code starts                  no response
             |---- up to the allowance ----|---------- the tool's timeout ----------|
 
 Temporal gives the activity both. If the code has not started within the allowance, it is withdrawn, and the call is
 known to have had no effect.
 
-A thread can't be cancelled, so an attempt may have its effect after Temporal has given it up. The worker therefore
-*follows* each such attempt to its real end, and reports a late result to the saga, which then undoes the effect.
+A thread can't be cancelled, so an attempt may take effect after Temporal abandons it. The worker therefore tracks each
+such attempt until its code returns, and reports a late result to the saga, which then undoes the effect.
 """
 
 import asyncio
@@ -32,13 +32,13 @@ from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.errors import FaultKind, NotCalled, NotStarted, ToolRefused, ToolUnavailable
 from countermand.saga.model.ids import LATE
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, Retry
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import Frozen, JsonObject, StepContext
+from countermand.saga.model.types import FrozenModel, JsonObject, StepContext
 
 _logger = logging.getLogger("countermand")
 
@@ -56,7 +56,7 @@ _RETRY_SECONDS = 5
 
 
 @dataclass
-class _Running:
+class _CurrentAttempt:
     """The attempt that the calling code belongs to.
 
     Attributes:
@@ -74,12 +74,12 @@ class _Running:
     allowance: float
 
 
-_running: ContextVar[_Running | None] = ContextVar("running_attempt", default=None)
+_current_attempt: ContextVar[_CurrentAttempt | None] = ContextVar("running_attempt", default=None)
 _is_followed: ContextVar[bool] = ContextVar("followed", default=False)
-"""Whether the calling code is part of an attempt that ``Attempts.follow`` follows to its real end."""
+"""Whether the calling code is part of an attempt that ``AttemptSupervisor.follow`` follows to its real end."""
 
 
-class LateResult(Frozen):
+class LateResult(FrozenModel):
     """What an attempt returned after it was given up."""
 
     tool: str
@@ -87,7 +87,7 @@ class LateResult(Frozen):
     result: JsonObject
 
 
-class Attempts:
+class AttemptSupervisor:
     """The attempts of one worker, until they really end: a thread can't be cancelled, and a process can be paused."""
 
     def __init__(self) -> None:
@@ -115,10 +115,10 @@ class Attempts:
         seconds = None if limit is None else limit.total_seconds()
         timeout = asyncio.timeout(seconds)
         threads = self._threads[f"{operation} {tool.name}"]
-        running = _Running(tool, threads, timeout, limit=seconds, allowance=allowance.total_seconds())
+        running = _CurrentAttempt(tool, threads, timeout, limit=seconds, allowance=allowance.total_seconds())
         try:
             async with timeout:
-                with bound(_running, running):
+                with bound(_current_attempt, running):
                     yield
         except TimeoutError as error:
             if not timeout.expired():
@@ -171,7 +171,7 @@ class Attempts:
     def _stop_following(self, tool: ToolSpec, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
         """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late.
 
-        The *window* is the time in which finding no effect proves nothing: minutes if a request may be on its way
+        The window is the time in which finding no effect proves nothing: minutes if a request may be on its way
         (``late_window``), and less if the provider may only be slow to show a change (``lag_window``).
         """
         # The provider knows a call that it has accepted as pending. A call that was not made has no effect.
@@ -180,8 +180,8 @@ class Attempts:
             del self._followed[ended]
             return
         # The saga counts the window from when it gave the attempt up, which may have been long before the attempt's
-        # end. So this worker counts it again from now, and ``may_still_land`` holds up the saga's last check.
-        window = tool.late_window if _got_no_answer(ended) else tool.lag_window
+        # end. So this worker counts it again from now, and ``may_still_land`` delays the saga's last recheck.
+        window = tool.late_window if _got_no_response(ended) else tool.lag_window
         asyncio.get_running_loop().call_later(window.total_seconds(), self._followed.pop, ended)
 
 
@@ -192,7 +192,7 @@ def _error_of(attempt: asyncio.Task[JsonObject]) -> BaseException | None:
     return attempt.exception()
 
 
-def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
+def _got_no_response(attempt: asyncio.Task[JsonObject]) -> bool:
     """Whether an attempt has ended with neither a result nor a refusal, so that its request may be on its way."""
     if attempt.cancelled():
         return True
@@ -207,13 +207,13 @@ def _got_no_answer(attempt: asyncio.Task[JsonObject]) -> bool:
 
 def tool_of_attempt() -> ToolSpec | None:
     """The tool of the running attempt; None outside an attempt."""
-    running = _running.get()
+    running = _current_attempt.get()
     return None if running is None else running.tool
 
 
 def threads_of_attempt() -> Executor | None:
     """The pool for the blocking code of the running attempt; None outside an attempt."""
-    running = _running.get()
+    running = _current_attempt.get()
     return None if running is None else running.threads
 
 
@@ -269,7 +269,7 @@ async def await_call(outcome: Future[T], started: Future[None], interrupt: Calla
 
 async def _await_start(outcome: Future[T], started: Future[None]) -> None:
     """Wait for a call's code to start, with the attempt's time limit suspended. Raises ``NotStarted``."""
-    running = _running.get()
+    running = _current_attempt.get()
     if running is None or not running.allowance or running.limit is None:
         # There is no time limit to suspend, or no allowance: a repeat of an unanswered call has none.
         return
@@ -299,7 +299,7 @@ async def _outcome_of(work: Future[T], interrupt: Callable[[], None] | None = No
             was_withdrawn = work.cancel()
             if was_withdrawn or not _is_followed.get():
                 raise
-            running = _running.get()
+            running = _current_attempt.get()
             if interrupt is not None and running is not None and running.timeout.expired():
                 interrupt()
     if work.cancelled():
@@ -354,7 +354,7 @@ async def _start_late_undo(client: Client, late: LateResult) -> None:
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
             RETRY_ACTIVITY,
-            Retry(activity=HOLD_LATE, args=(late,)),
+            RetryActivityInput(activity=HOLD_LATE, args=(late,)),
             id=f"{LATE}{call.step_id}/{call.attempt}",
             task_queue=saga.task_queue,
         )

@@ -5,8 +5,8 @@
     rate limit  ->  span  ->  timeout  ->  the tool's code  ->  outcome
 
 An activity enters the pipeline (``saga/execution/activities.py``), and so does a read that a graph runs without its
-saga (``agents/calls/local_read.py``). Whether the code then runs on the worker or in its caller is only a transport.
-Either way, the tool's declaration has converted a failure to a ``ToolError`` when it leaves the code.
+saga (``agents/langgraph/calls/local_read.py``). The stages are the same whether the code runs on the worker or in its
+caller. Either way, the tool's declaration converts a call's failure to a ``ToolError``.
 """
 
 import asyncio
@@ -18,25 +18,25 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import Literal
 
+from countermand.saga.model.default_timeouts import MAX_RATE_WAIT
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.retries import MAX_RATE_WAIT
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
-from countermand.saga.pipeline.attempts import Attempts, tool_of_attempt
+from countermand.saga.pipeline.attempts import AttemptSupervisor, tool_of_attempt
 from countermand.saga.pipeline.spans import as_current, mark_failed, start_attempt_span
 
-Phase = Literal["started", "done", "refused", "failed"]
+AttemptPhase = Literal["started", "done", "refused", "failed"]
 
-ProgressListener = Callable[[StepContext, Phase], Awaitable[None]]
+ProgressListener = Callable[[StepContext, AttemptPhase], Awaitable[None]]
 """Called when an attempt at a step's call or undo begins and ends. It must not raise."""
 
 ReserveSlot = Callable[[], Awaitable[timedelta]]
 """Reserves the next free slot of a rate limit, and returns the time until that slot."""
 
 
-class Operation(StrEnum):
+class ToolOperation(StrEnum):
     """Which of a tool's functions an attempt runs. The value begins the name of its span."""
 
     CALL = "execute_tool"
@@ -62,7 +62,7 @@ class AttemptRequest:
     """
 
     tool: ToolSpec
-    operation: Operation
+    operation: ToolOperation
     timeout: timedelta | None
     call: StepContext | None = None
     start_allowance: timedelta = timedelta()
@@ -70,7 +70,7 @@ class AttemptRequest:
 
 
 @dataclass
-class Pipeline:
+class AttemptPipeline:
     """The pipeline of one worker process.
 
     Attributes:
@@ -81,7 +81,7 @@ class Pipeline:
 
     rate_limits: Mapping[str, ReserveSlot] = field(default_factory=dict[str, ReserveSlot])
     listener: ProgressListener | None = None
-    attempts: Attempts = field(default_factory=Attempts)
+    attempts: AttemptSupervisor = field(default_factory=AttemptSupervisor)
 
     @asynccontextmanager
     async def attempt(self, request: AttemptRequest) -> AsyncGenerator[None]:
@@ -116,7 +116,7 @@ class Pipeline:
         """Report the body's outcome in a span, and to the listener."""
         await self._notify(request, "started")
         span = start_attempt_span(request.operation.value, request.tool.name, request.call)
-        phase: Phase = "done"
+        phase: AttemptPhase = "done"
         try:
             with as_current(span):
                 yield
@@ -130,15 +130,15 @@ class Pipeline:
             span.end()
             await self._notify(request, phase)
 
-    async def _notify(self, request: AttemptRequest, phase: Phase) -> None:
-        if self.listener and request.call and request.operation in {Operation.CALL, Operation.UNDO}:
+    async def _notify(self, request: AttemptRequest, phase: AttemptPhase) -> None:
+        if self.listener and request.call and request.operation in {ToolOperation.CALL, ToolOperation.UNDO}:
             await self.listener(request.call, phase)
 
 
-_current: ContextVar[Pipeline | None] = ContextVar("pipeline", default=None)
+_current: ContextVar[AttemptPipeline | None] = ContextVar("pipeline", default=None)
 
 
-def pipeline_limiting(inner: ToolSpec) -> Pipeline | None:
+def pipeline_limiting(inner: ToolSpec) -> AttemptPipeline | None:
     """The pipeline in which a tool needs a rate slot if the running attempt calls it; None if it needs none.
 
     The attempt's own slot covers all its requests to the provider of its own tool.

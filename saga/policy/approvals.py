@@ -1,7 +1,7 @@
 """Approvals: a call waits until a person grants or refuses exactly this call, or the request expires.
 
 Say step 3 of the saga ``s1`` needs an approval. The workflow opens the request ``s1:3``, sends a notification, and
-waits (``Approvals``). An operator lists the open requests (``pending_approvals``) and decides (``decide_approval``).
+waits (``ApprovalManager``). An operator lists the requests (``pending_approvals``) and decides (``decide_approval``).
 The decision arrives as an update, with the digest of the call that the operator has reviewed, so it can't apply to
 other arguments. The first decision is final.
 """
@@ -21,21 +21,22 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
-from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import bounded_gather, if_found, owner_query, quoted
-from countermand.saga.model.accounts import may_be_same_person
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, quoted
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.in_workflow import wait_until
 from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, JsonObject, Principal
-from countermand.saga.model.values import canonical
+from countermand.saga.model.serialization import canonical
+from countermand.saga.model.tool_descriptor import describe_undo
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, JsonObject, Principal
+from countermand.saga.model.user_accounts import may_be_same_person
+from countermand.saga.model.workflow_helpers import wait_until
 from countermand.saga.notifications import Notification, notify
-from countermand.saga.policy.calls import Consent
+from countermand.saga.policy.calls import ApprovalOutcome
 
 if TYPE_CHECKING:
-    from countermand.saga.audit.chain import Signer
+    from countermand.saga.audit.chain import AuditSigner
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
@@ -48,7 +49,7 @@ _HAS_ASKED = "countermand.has_asked"
 _DECISION_TIMEOUT = timedelta(seconds=30)
 """A decision waits longer than a listing, so that another worker can take over from one that has just died."""
 
-_NO_ANSWER = {
+_NO_RESPONSE = {
     RPCStatusCode.NOT_FOUND,
     RPCStatusCode.DEADLINE_EXCEEDED,
     RPCStatusCode.CANCELLED,  # the client's own timeout
@@ -66,7 +67,7 @@ class ApprovalStatus(StrEnum):
     WITHDRAWN = "withdrawn"
 
 
-class ApprovalDecision(Frozen):
+class ApprovalDecision(FrozenModel):
     """A person's decision on a request. ``digest`` is the digest of the call that they reviewed."""
 
     id: str
@@ -80,7 +81,7 @@ class ApprovalDecision(Frozen):
         return canonical({**self.model_dump(exclude={"signature"}), "granted": granted})
 
 
-class ClosedApproval(Frozen):
+class ClosedApproval(FrozenModel):
     """A closed request. Deciding it again returns the first decision."""
 
     id: str
@@ -90,12 +91,12 @@ class ClosedApproval(Frozen):
     at: datetime
 
     @property
-    def consent(self) -> Consent:
+    def outcome(self) -> ApprovalOutcome:
         """The decision as the guard applies it."""
-        return Consent(self.answer.value, by=f"operator:{self.by}" if self.by else "guard", reason=self.reason)
+        return ApprovalOutcome(self.answer.value, by=f"operator:{self.by}" if self.by else "guard", reason=self.reason)
 
 
-class ApprovalsReport(Frozen):
+class ApprovalsReport(FrozenModel):
     """All approval requests of a saga."""
 
     pending: tuple[ApprovalRequest, ...]
@@ -106,7 +107,7 @@ class NotApprovable(CountermandError):
     """The request can't be decided; the message says why."""
 
 
-class Approvals:
+class ApprovalManager:
     """The approval requests of one saga, in its workflow.
 
     Args:
@@ -136,7 +137,7 @@ class Approvals:
 
     async def request(
         self,
-        step: Step,
+        step: SagaStep,
         *,
         cost: Money | None,
         expires_in: timedelta,
@@ -179,7 +180,7 @@ class Approvals:
             await notify(_notification(request), once_per=step.call.key)
             in_time = await wait_until(lambda: request.id in self._closed or stopped(), within=expires_in)
         except (Exception, asyncio.CancelledError):
-            # Closing the request makes the saga reject a late decision. This is no ``finally``, because that would also
+            # Closing the request makes the saga reject a late decision. Don't use ``finally``, which would also
             # run outside the workflow, when Python exits.
             self._close(request.id, ApprovalStatus.WITHDRAWN)
             raise
@@ -240,30 +241,12 @@ def approval_rule(tool: ToolSpec, policy: Policy, price: Money | None, *, tainte
         case "always":
             needs_approval = True
         case "irreversible":
-            needs_approval = tool.effect is Effect.IRREVERSIBLE
+            needs_approval = tool.effect is EffectKind.IRREVERSIBLE
         case "above":
             needs_approval = price is None or price.amount > int(amount)
         case _:
             needs_approval = False
     return f"approval.{when}" if needs_approval else None
-
-
-NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
-"""How ``describe_undo`` describes an irreversible tool."""
-
-
-def describe_undo(tool: ToolSpec) -> str:
-    """What undoing a call does: the first line of the compensation's docstring."""
-    if tool.effect is Effect.IRREVERSIBLE:
-        return NO_UNDO
-    if tool.undo is None:
-        return "nothing: it only reads"
-    if tool.undo.__doc__:
-        return tool.undo.__doc__.strip().partition("\n")[0]
-    # A lambda is named after its tool, as in ``pay.undo``, which would tell an approver nothing.
-    if tool.undo_name is None or tool.undo_name == f"{tool.name}.undo":
-        return "it can be undone"
-    return tool.undo_name
 
 
 def _why_too_late(closed: ClosedApproval | None) -> str | None:
@@ -348,7 +331,7 @@ async def decide_approval(
     by: str,
     reason: str = "",
     digest: str | None = None,
-    signer: "Signer | None" = None,
+    signer: "AuditSigner | None" = None,
 ) -> ClosedApproval:
     """Grant or refuse a request. If it was decided before, return that decision.
 
@@ -410,7 +393,7 @@ async def _query_approvals(
         # The workflow is stuck, or is of a kind that has no approvals.
         return None
     except RPCError as error:
-        if error.status in _NO_ANSWER:
+        if error.status in _NO_RESPONSE:
             return None
         raise
 

@@ -8,14 +8,14 @@ from typing import Literal, Self
 from pydantic import BaseModel, JsonValue, RootModel, ValidationError
 
 from countermand.saga.audit.entries import Ruling
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import find_idempotency_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.values import dump_args, load
-from countermand.saga.model.wording import as_one_line, for_developer
+from countermand.saga.model.serialization import dump_args, load
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 _SIMULATED = re.compile(r"\bplanned-\d+\b")
 _WRONG_FIELDS = {"missing", "extra_forbidden"}
@@ -25,14 +25,14 @@ _MAX_PROBLEMS_SHOWN = 8
 
 
 @dataclass(frozen=True)
-class Caller:
+class CallOrigin:
     """Who chose a call: an agent, or None for trusted code."""
 
     agent: str | None = None
 
 
 @dataclass(frozen=True)
-class Call:
+class ValidatedCall:
     """A call with valid arguments.
 
     Attributes:
@@ -44,14 +44,14 @@ class Call:
 
     tool: ToolSpec
     args: JsonObject
-    caller: Caller
+    caller: CallOrigin
     price: Money | None = None
     action: str = ""
     repeated: bool = False
     current: JsonObject | None = field(default=None, compare=False)
 
 
-class Verdict(Frozen):
+class PolicyVerdict(FrozenModel):
     """The policy's decision about one call.
 
     Attributes:
@@ -72,7 +72,7 @@ class Verdict(Frozen):
 
 
 @dataclass(frozen=True)
-class Consent:
+class ApprovalOutcome:
     """An answer to a request for approval. ``by`` is a name for the audit log, such as ``operator:ada``."""
 
     answer: Literal["granted", "refused", "expired", "withdrawn", "waived"]
@@ -81,31 +81,31 @@ class Consent:
 
     @classmethod
     def waiver(cls, reason: str | None) -> Self | None:
-        """Return a consent that waives an approval; None without a reason."""
+        """Return an outcome that waives an approval; None without a reason."""
         return cls("waived", by="waiver", reason=reason) if reason else None
 
 
 @dataclass(eq=False)
-class Admitted:
+class AdmittedCall:
     """A call that is registered as a step, and so counts against limits, but may have to wait.
 
     Attributes:
         awaits_approval: Whether the step needs an approval that the journal does not have yet.
-        consent: The answer, if it was given in advance or has arrived.
+        approval: The answer, if it was given in advance or has arrived.
         reservation: The earlier step that counts this call against the tenant's daily limit.
     """
 
-    call: Call
-    step: Step
+    call: ValidatedCall
+    step: SagaStep
     awaits_approval: bool
-    consent: Consent | None
-    reservation: Step | None
+    approval: ApprovalOutcome | None
+    reservation: SagaStep | None
 
     def refuse(self, reason: str) -> None:
         """Record that neither the step nor its reservation was run."""
         self.step.refuse(reason)
-        # A reservation that has been launched may hold its amount. ``Reservations.release_unused`` releases it later.
-        if self.reservation is not None and self.reservation.task is None:
+        # A reservation that was launched may hold its amount until ``DailyLimitReservations.release_unused``.
+        if self.reservation is not None and self.reservation.scheduling.task is None:
             self.reservation.refuse(reason)
 
 

@@ -18,21 +18,30 @@ from temporalio import activity, workflow
 from temporalio.client import Client, WithStartWorkflowOperation
 from temporalio.common import WorkflowIDConflictPolicy
 
-from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import if_found, update_shared
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.temporal_queries import if_found, update_shared
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
-from countermand.saga.model.in_workflow import wait_until
-from countermand.saga.model.options import Execution, Guarantees
+from countermand.saga.model.model_budgets import BudgetUsage
 from countermand.saga.model.policy import Limit, Money
-from countermand.saga.model.reports import Compensation
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Outcome, ProbeAnswer, Probed, StepContext, Undone
-from countermand.saga.model.usage import Used
-from countermand.saga.policy.calls import Call
-from countermand.saga.policy.limits import Spending, purchase_of
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.tool_options import Execution, Guarantees
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import (
+    ID_PATTERN,
+    CallOutcome,
+    EffectKind,
+    FrozenModel,
+    ProbeAnswer,
+    ProbeResult,
+    StepContext,
+    UndoResult,
+)
+from countermand.saga.model.workflow_helpers import wait_until
+from countermand.saga.policy.calls import ValidatedCall
+from countermand.saga.policy.limits import SpendingTracker, purchase_of
 
 GRACE_PERIOD = timedelta(days=2)
 """How long after its end a day still accepts releases, and the reservations of calls that were approved late."""
@@ -49,7 +58,7 @@ class ReservationState(StrEnum):
     RELEASED = "released"
 
 
-class Reservation(Frozen):
+class ReservationRequest(FrozenModel):
     """A request to count one purchase against the limit. ``key`` is the step's, so a retry does not count twice."""
 
     key: str
@@ -57,7 +66,7 @@ class Reservation(Frozen):
     limit: Limit
 
 
-class ReservationResult(Frozen):
+class ReservationResult(FrozenModel):
     """The result of a reservation. ``reason`` is shown to the user."""
 
     key: str
@@ -66,14 +75,14 @@ class ReservationResult(Frozen):
     reason: str = ""
 
 
-class ModelUse(Frozen):
+class ModelUsageRecord(FrozenModel):
     """What one model call used. ``key`` identifies the call, so a retry does not count twice."""
 
     key: str
-    used: Used
+    used: BudgetUsage
 
 
-class LimitsInput(Frozen):
+class LimitsInput(FrozenModel):
     """The input of ``LimitsWorkflow``: the tenant, the day, and what is counted so far.
 
     Attributes:
@@ -84,11 +93,11 @@ class LimitsInput(Frozen):
     tenant: str = Field(pattern=ID_PATTERN)
     day: date
     reserved: tuple[ReservationResult, ...] = ()
-    used: Used = Field(default=Used(), exclude_if=lambda used: used == Used())
+    used: BudgetUsage = Field(default=BudgetUsage(), exclude_if=lambda used: used == BudgetUsage())
     summed: int = Field(default=0, exclude_if=not_)
     summed_amounts: dict[str, int] = Field(default={}, exclude_if=not_)
 
-    def carrying(self, reserved: Iterable[ReservationResult], used: Used) -> Self:
+    def carrying(self, reserved: Iterable[ReservationResult], used: BudgetUsage) -> Self:
         """Return the input for continue-as-new. Reservations beyond the newest ``KEPT_BY_KEY`` are kept as totals."""
         # A reservation that was refused counts for nothing, so it is dropped.
         entries = [entry for entry in reserved if entry.place is not ReservationState.FULL]
@@ -129,7 +138,7 @@ class LimitsWorkflow:
             workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
 
     @workflow.update(name="countermand.reserve")
-    def reserve(self, wanted: Reservation) -> ReservationResult:
+    def reserve(self, wanted: ReservationRequest) -> ReservationResult:
         """Reserve, if the limit allows it. A key that is repeated gets its first result."""
         if wanted.key in self._reserved:
             return self._reserved[wanted.key]
@@ -159,7 +168,7 @@ class LimitsWorkflow:
         return tuple(entry for entry in self._reserved.values() if entry.place is ReservationState.HELD)
 
     @workflow.update(name="countermand.count_model_use")
-    def count_model_use(self, call: ModelUse) -> Used:
+    def count_model_use(self, call: ModelUsageRecord) -> BudgetUsage:
         """Count a model call, and return the day's total."""
         if call.key not in self._counted_model_calls:
             self._counted_model_calls.add(call.key)
@@ -173,14 +182,14 @@ class LimitsWorkflow:
         The argument is unused. With a payload key, an update without a payload is refused, because only a payload shows
         that its sender has the key.
         """
-        self._used = Used()
+        self._used = BudgetUsage()
 
     @workflow.query(name="countermand.model_use")
-    def model_use(self) -> Used:
+    def model_use(self) -> BudgetUsage:
         """What model calls have used."""
         return self._used
 
-    def _refusal(self, wanted: Reservation) -> str:
+    def _refusal(self, wanted: ReservationRequest) -> str:
         """Why the limit does not allow the purchase; empty if it does."""
         held = self.held()
         day = self._start.day.isoformat()
@@ -205,7 +214,9 @@ class LimitsWorkflow:
         return ""
 
 
-async def reserve(client: Client, start: LimitsInput, wanted: Reservation, *, task_queue: str) -> ReservationResult:
+async def reserve(
+    client: Client, start: LimitsInput, wanted: ReservationRequest, *, task_queue: str
+) -> ReservationResult:
     """Reserve a purchase against a tenant's daily limit. Repeating a key returns its first result."""
     return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.reserve, wanted)
 
@@ -221,7 +232,9 @@ async def release(client: Client, start: LimitsInput, key: str, *, task_queue: s
     return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.release, key)
 
 
-async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *, task_queue: str) -> Used:
+async def count_model_use(
+    client: Client, start: LimitsInput, call: ModelUsageRecord, *, task_queue: str
+) -> BudgetUsage:
     """Add a model call to a tenant's daily usage, and return the day's total."""
     return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.count_model_use, call)
 
@@ -251,7 +264,7 @@ def _workflow_id(tenant: str, day: date) -> str:
 # No agent has this tool; the guard runs it. As a step, it is undone by rollback, recovery and revocation.
 
 
-class ReserveLimit(Frozen):
+class ReserveLimit(FrozenModel):
     """Count a purchase against its tenant's limit for a day (UTC). The undo gets ``spent`` if the purchase remains."""
 
     day: date
@@ -260,35 +273,35 @@ class ReserveLimit(Frozen):
     spent: bool = Field(default=False, exclude_if=not_)
 
 
-class LimitReserved(Frozen):
+class LimitReserved(FrozenModel):
     """A reservation in effect."""
 
     price: Money
 
 
-async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> Undone:
+async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> UndoResult:
     """Release the reservation, unless its money may be spent."""
     # The executor sets ``spent`` if a later purchase of the saga could not be undone.
     if args.spent:
-        return Undone(effective=False, detail="a purchase may remain, so it still counts against the limit")
+        return UndoResult(effective=False, detail="a purchase may remain, so it still counts against the limit")
     start = LimitsInput(tenant=call.principal.tenant, day=args.day)
     released = await release(activity.client(), start, call.step_key, task_queue=activity.info().task_queue)
-    return Undone(effective=released is not None and released.place is ReservationState.HELD)
+    return UndoResult(effective=released is not None and released.place is ReservationState.HELD)
 
 
-async def _find_reservation(call: StepContext, args: ReserveLimit) -> Probed[LimitReserved]:
+async def _find_reservation(call: StepContext, args: ReserveLimit) -> ProbeResult[LimitReserved]:
     """The probe of ``reserve_limit``: whether the step's reservation is held."""
     reservation = await find_reservation(activity.client(), call.principal.tenant, args.day, call.step_key)
     is_held = reservation is not None and reservation.place is ReservationState.HELD
     # With ``spent``, the undo keeps the reservation on purpose, so the probe must not report it as left behind.
     if args.spent or not is_held:
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, LimitReserved(price=args.price))
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
+    return ProbeResult(ProbeAnswer.LANDED, LimitReserved(price=args.price))
 
 
 async def _reserve(call: StepContext, args: ReserveLimit) -> LimitReserved:
     start = LimitsInput(tenant=call.principal.tenant, day=args.day)
-    request = Reservation(key=call.key, price=args.price, limit=args.limit)
+    request = ReservationRequest(key=call.key, price=args.price, limit=args.limit)
     reservation = await reserve(activity.client(), start, request, task_queue=activity.info().task_queue)
     # The limit has refused it; or this attempt is late, and the step's undo has released its key already.
     if reservation.place is not ReservationState.HELD:
@@ -299,7 +312,7 @@ async def _reserve(call: StepContext, args: ReserveLimit) -> LimitReserved:
 reserve_limit = ToolSpec(
     name=RESERVE_LIMIT,
     description="Count a purchase against its tenant's limit of the day.",
-    effect=Effect.COMPENSABLE,
+    effect=EffectKind.COMPENSABLE,
     args=ReserveLimit,
     result=LimitReserved,
     forward=_reserve,
@@ -314,17 +327,17 @@ reserve_limit = ToolSpec(
 )
 
 
-class Reservations:
+class DailyLimitReservations:
     """The steps with which one saga counts its purchases against its tenant's daily limit."""
 
-    def __init__(self, saga: Executor, limit: Limit, spending: Spending) -> None:
+    def __init__(self, saga: SagaExecutor, limit: Limit, spending: SpendingTracker) -> None:
         self._saga = saga
         self._limit = limit
         self._spending = spending
         # Each reservation, with the steps whose price it covers.
-        self._covered: dict[Step, list[Step]] = {}
+        self._covered: dict[SagaStep, list[SagaStep]] = {}
 
-    def reservation_for(self, call: Call) -> Step | None:
+    def reservation_for(self, call: ValidatedCall) -> SagaStep | None:
         """Return the reservation step that covers a call, registering one if needed; None if no daily limit applies."""
         if call.price is None or not self._limit.is_set:
             return None
@@ -342,8 +355,8 @@ class Reservations:
                 return reservation
         return self._saga.register(reserve_limit, args, rule="limit.day")
 
-    def assign(self, reservation: Step, step: Step) -> None:
-        """Note that a reservation covers a step."""
+    def assign(self, reservation: SagaStep, step: SagaStep) -> None:
+        """Record that a reservation covers a step."""
         self._covered.setdefault(reservation, []).append(step)
 
     async def release_unused(self) -> None:
@@ -353,18 +366,21 @@ class Reservations:
             del self._covered[reservation]
             await self._saga.discard(reservation)
 
-    def _first_unused(self) -> Step | None:
+    def _first_unused(self) -> SagaStep | None:
         return next(filter(self._is_unused, self._covered), None)
 
-    def _is_unused(self, reservation: Step) -> bool:
+    def _is_unused(self, reservation: SagaStep) -> bool:
         """Whether a reservation is held, although none of the calls that it covers has spent anything, or will."""
-        is_held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
+        is_held = reservation.forward.outcome is CallOutcome.DONE and reservation.undo.status is CompensationStatus.NONE
         if not is_held:
             return False
-        # A ``repeated`` step has got an earlier call's result by ``once_per``, and so has bought nothing.
-        return all(step.outcome is Outcome.REFUSED or step.repeated for step in self._covered[reservation])
+        # A duplicate step reuses an earlier call's result (``once_per``), so it buys nothing.
+        return all(
+            step.forward.outcome is CallOutcome.REFUSED or step.once_per.is_duplicate
+            for step in self._covered[reservation]
+        )
 
-    async def take(self, reservation: Step) -> None:
+    async def take(self, reservation: SagaStep) -> None:
         """Run a reservation, unless it has run. Raises ``PolicyRefused`` if the limit is reached."""
         # The saga's own unused reservations might otherwise fill the limit.
         await self.release_unused()

@@ -1,4 +1,4 @@
-"""The guard applies a saga's policy. It is the only code that turns a call into a step, for every entry point.
+"""The guard applies a saga's policy. Graphs, plans and workflow code all turn their calls into steps through it.
 
 A call passes three stages:
 
@@ -10,9 +10,8 @@ Say a saga may spend 100 EUR, and a model calls ``charge`` twice at once, for 60
 first is admitted, and counts from then on, so the second is refused although nothing has been charged yet. ``admit`` is
 not a coroutine, so no parallel call can come between the check of a limit and its use.
 
-A *session* is a conversation; any other saga is a session of its own. A session is *tainted* once it has read text from
-third parties. A *dry run* makes only reads, and simulates effects. A call is *repeated* if its tool declares
-``once_per``, and an earlier call has done the same action: it gets that call's result, and has no effect.
+Limits, ownership and taint span a session. A saga outside a conversation counts as its own session. A dry run makes
+only reads, and simulates effects. A ``once_per`` duplicate returns the earlier call's result, and has no effect.
 
 docs/concepts/policy.md lists the rules.
 """
@@ -28,50 +27,56 @@ from pydantic import BaseModel, JsonValue
 from temporalio import workflow
 
 from countermand.saga.audit.entries import Ruling, digest
-from countermand.saga.execution.activity_calls import call_price, call_read
-from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.step import Step
-from countermand.saga.execution.step_locks import find_earlier
+from countermand.saga.execution.activity_scheduling import call_price, call_read
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.execution.step_locks import find_once_per_status
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.conflicts import shown_fields
-from countermand.saga.model.errors import InvalidId, PolicyRefused, SagaFailed, ToolRefused
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, UnownedResourceId
+from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.keys import call_key_of
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
-from countermand.saga.model.wording import for_developer
-from countermand.saga.policy.approvals import Approvals, approval_rule
+from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, StepContext
+from countermand.saga.policy.approvals import ApprovalManager, approval_rule
 from countermand.saga.policy.calls import (
-    Admitted,
-    Call,
-    Caller,
-    Consent,
-    Verdict,
+    AdmittedCall,
+    ApprovalOutcome,
+    CallOrigin,
+    PolicyVerdict,
+    ValidatedCall,
     is_simulated,
     parse_arguments,
     simulated_result,
     stored_arguments,
 )
-from countermand.saga.policy.daily_limits import Reservations
-from countermand.saga.policy.limits import SessionState, Spending, missing_calls, purchase_of, why_incomplete
-from countermand.saga.policy.overlapping import OpenCall
+from countermand.saga.policy.concurrent_calls import OverlappingCall
+from countermand.saga.policy.daily_limits import DailyLimitReservations
+from countermand.saga.policy.limits import (
+    SessionPolicyState,
+    SpendingTracker,
+    missing_calls,
+    purchase_of,
+    why_incomplete,
+)
 from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids
-from countermand.saga.policy.taint import Passage, passages_of
+from countermand.saga.policy.taint import SourcedText, passages_of
 
 _MAX_NAME = 80
 """How much of a tool's name is kept. A model may make up a name of any length."""
 
 
-class Deferred(ToolRefused):
+class ApprovalRequired(ToolRefused):
     """A graph's call needs an approval, so the graph is interrupted, and sends the call again with the answer.
 
-    Unlike other refusals, this is no failure: an irreversible call that overlaps with the call may still run.
+    Unlike other refusals, this is not a failure: an irreversible call that overlaps with the call may still run.
     """
 
 
-class Guard:
+class PolicyGuard:
     """Checks and runs the calls of one saga.
 
     Args:
@@ -86,22 +91,24 @@ class Guard:
         simulated: In a dry run, the calls that count as made; otherwise None.
     """
 
-    def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, ToolSpec], earlier: SessionState) -> None:
+    def __init__(
+        self, saga: SagaExecutor, policy: Policy, tools: Mapping[str, ToolSpec], earlier: SessionPolicyState
+    ) -> None:
         self.saga = saga
         self.policy = policy
         self.seen = earlier
         if policy.four_eyes:
             saga.require_four_eyes()
-        self.approvals = Approvals(saga.options.approver)
-        self.spending = Spending(policy.limits, earlier.spent)
-        self.verdicts: list[Verdict] = []
-        self.simulated: list[Call] | None = None
+        self.approvals = ApprovalManager(saga.options.approver)
+        self.spending = SpendingTracker(policy.limits, earlier.spent)
+        self.verdicts: list[PolicyVerdict] = []
+        self.simulated: list[ValidatedCall] | None = None
         # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
         self._follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
-        self._open_calls: list[OpenCall] = []
-        self._reservations = Reservations(saga, policy.limits.day, self.spending)
+        self._open_calls: list[OverlappingCall] = []
+        self._reservations = DailyLimitReservations(saga, policy.limits.day, self.spending)
 
     @property
     def is_dry_run(self) -> bool:
@@ -112,9 +119,9 @@ class Guard:
         """The saga's ledger, with the calls that wait for a person."""
         return self.saga.report().model_copy(update={"approvals": self.approvals.pending})
 
-    def session_state(self) -> SessionState:
+    def session_state(self) -> SessionPolicyState:
         """The state for the session's next saga."""
-        return self.seen.merged(SessionState(spent=tuple(self.spending.expenses())))
+        return self.seen.merged(SessionPolicyState(spent=tuple(self.spending.expenses())))
 
     def for_dry_run(self) -> Self:
         """Return a copy of the guard that accepts simulated results. What the copy reads does not taint the saga."""
@@ -136,9 +143,9 @@ class Guard:
         """Raise ``SagaFailed`` if a rule names an unknown tool. A misspelled name would leave its tool unguarded."""
         if unknown := self.policy.ruled_tools - self._tools.keys():
             message = f"the policy has a rule for the unknown tool {min(unknown)!r}: correct its name"
-            raise SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
+            raise SagaFailed(RollbackCause(kind=CauseKind.INVALID, message=message))
 
-    async def prepare(self, tool: ToolSpec | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
+    async def prepare(self, tool: ToolSpec | str, args: BaseModel | JsonObject, caller: CallOrigin) -> ValidatedCall:
         """Check a call's tool, arguments and ownership, and get its price if needed. Raises ``PolicyRefused``."""
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
@@ -146,7 +153,7 @@ class Guard:
             # An instance of the tool's own model was validated when it was built. Anything else is parsed now.
             if isinstance(args, dict) or not isinstance(args, allowed.args):
                 args = parse_arguments(allowed.args, given, dry_run=self.is_dry_run)
-            call = Call(allowed, stored_arguments(args), caller)
+            call = ValidatedCall(allowed, stored_arguments(args), caller)
 
             if self.policy.check_ownership:
                 self._check_ids_were_returned(call)
@@ -164,7 +171,7 @@ class Guard:
                 return await self._with_current_values(call)
             return call
 
-    def judge(self, call: Call) -> str | None:
+    def judge(self, call: ValidatedCall) -> str | None:
         """Return the rule by which a prepared call needs an approval, if any. Raises ``PolicyRefused``."""
         if call.repeated:
             return None
@@ -172,7 +179,7 @@ class Guard:
             self._check_paid(call)
             self.spending.check(call)
             # A call in the outbox is made only at the commit, which has the same check.
-            if call.tool.effect is Effect.IRREVERSIBLE and not call.tool.outbox:
+            if call.tool.effect is EffectKind.IRREVERSIBLE and not call.tool.outbox:
                 self._check_complete(call.tool.name)
         return self._approval_rule(call)
 
@@ -184,19 +191,21 @@ class Guard:
     def _tools_in_effect(self) -> set[str]:
         """The tools whose calls count for ``all_or_none``."""
         # This saga may be finishing the run of an earlier saga that stopped after its pivot. That saga's calls count.
-        in_effect = set(self.spending.carried.tools)
+        in_effect = set(self.spending.inherited.tools)
         in_effect.update(call.tool.name for call in self.simulated or ())
         for group in self.policy.all_or_none:
             in_effect.update(tool for tool in group if self.spending.steps(tool))
         return in_effect
 
-    def admit(self, call: Call, *, ask: str | None = None, consent: Consent | None = None) -> Admitted:
+    def admit(
+        self, call: ValidatedCall, *, ask: str | None = None, approval: ApprovalOutcome | None = None
+    ) -> AdmittedCall:
         """Judge a prepared call, and register it as a step.
 
         Args:
             call: The call.
             ask: A rule outside the policy by which the call needs an approval, such as ``budget.day``.
-            consent: The answer, given in advance, in case it needs an approval.
+            approval: The answer, given in advance, in case it needs an approval.
 
         Raises:
             PolicyRefused: The call may not run.
@@ -217,16 +226,17 @@ class Guard:
             needs_approval=needs_approval,
             action=call.action,
         )
-        step.repeated = call.repeated
+        if call.repeated:
+            step.once_per.mark_duplicate()
         self.spending.add(call, step)
         if reservation is not None:
             self._reservations.assign(reservation, step)
 
         ruling = "needs_approval" if needs_approval else "allowed"
         self._add_verdict(call.tool.name, call.args, call.caller, ruling, rule)
-        return Admitted(call, step, awaits_approval=needs_approval, consent=consent, reservation=reservation)
+        return AdmittedCall(call, step, awaits_approval=needs_approval, approval=approval, reservation=reservation)
 
-    def _allowing_rule(self, call: Call) -> str:
+    def _allowing_rule(self, call: ValidatedCall) -> str:
         """Return the rule that the audit log names for a call that needs no approval."""
         if call.repeated:
             return "once_per"
@@ -237,7 +247,7 @@ class Guard:
                 return "approval.lifted"
         return "allowlist"
 
-    async def clear(self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False) -> None:
+    async def clear(self, admitted: AdmittedCall, *, withdrawn: Callable[[], bool] = lambda: False) -> None:
         """Wait for a step's approval and for its share of the daily limit.
 
         Args:
@@ -250,20 +260,20 @@ class Guard:
         """
         with self._refusing_step(admitted):
             if admitted.awaits_approval:
-                if admitted.consent is None:
-                    admitted.consent = await self._ask(admitted, withdrawn)
-                self._apply_consent(admitted, admitted.consent)
+                if admitted.approval is None:
+                    admitted.approval = await self._ask(admitted, withdrawn)
+                self._apply_approval(admitted, admitted.approval)
             if admitted.reservation is not None:
                 await self._reservations.take(admitted.reservation)
 
     async def call(
-        self, admit: Callable[[], Awaitable[Admitted]], withdrawn: Callable[[], bool] = lambda: False
+        self, admit: Callable[[], Awaitable[AdmittedCall]], withdrawn: Callable[[], bool] = lambda: False
     ) -> BaseModel:
         """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``.
 
         ``withdrawn`` returns whether the caller has stopped waiting, as when a graph has cancelled the call.
         """
-        open_call = OpenCall(earlier=[*self._open_calls])
+        open_call = OverlappingCall(earlier=[*self._open_calls])
         for other in self._open_calls:
             other.later.append(open_call)
         self._open_calls.append(open_call)
@@ -279,7 +289,7 @@ class Guard:
                 # ``run`` makes no call for a refused step, and raises the refusal.
                 admitted.refuse(PARALLEL_FAILED)
             return await self.run(admitted, withdrawn)
-        except Deferred:
+        except ApprovalRequired:
             open_call.deferred = True
             raise
         finally:
@@ -289,7 +299,7 @@ class Guard:
                 # Otherwise later effects would wait forever for this step to start.
                 admitted.refuse("not run, because its caller stopped waiting")
 
-    async def run(self, admitted: Admitted, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
+    async def run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
         """Wait for a step's approval, daily limit and predecessors, then make its call and return the result.
 
         Raises:
@@ -315,19 +325,21 @@ class Guard:
             return await self.saga.finish(step)
         finally:
             # Also without a result: the text of a refusal comes from the provider, too.
-            self.remember(admitted.call, step.result)
+            self.remember(admitted.call, step.forward.result)
 
-    async def _wait_for_payments(self, admitted: Admitted) -> None:
+    async def _wait_for_payments(self, admitted: AdmittedCall) -> None:
         """Wait for the outcome of the earlier steps that pay for a call. A parallel payment may still be refused."""
         payments = self._payments(admitted.call)
-        if all(payment.outcome is not None for payment in payments):
+        if all(payment.forward.outcome is not None for payment in payments):
             return
         # A later payment may itself be waiting for this step, since effects start in order.
         earlier = [payment for payment in payments if payment.no < admitted.step.no]
         # A queued payment has no outcome before the commit, so waiting for that would never end.
-        await workflow.wait_condition(lambda: all(payment.outcome or payment.queued for payment in earlier))
+        await workflow.wait_condition(
+            lambda: all(payment.forward.outcome or payment.scheduling.queued for payment in earlier)
+        )
 
-    async def _wait_for_earlier_effects(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> None:
+    async def _wait_for_earlier_effects(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> None:
         """Hold an effect until each earlier step with an undo has started, or was refused.
 
         Undos run in reverse order of the steps' numbers, so effects must start in that order. An earlier step may not
@@ -336,12 +348,12 @@ class Guard:
         step = admitted.step
         earlier_steps = self.saga.steps[: step.no - 1]
         not_started = [other for other in earlier_steps if other.is_waiting and other.tool.undo]
-        if not not_started or step.tool.effect is Effect.READ:
+        if not not_started or step.tool.effect is EffectKind.READ:
             return
 
         await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in not_started))
         # An irreversible step would make the saga final, although a part of it has failed.
-        if step.irreversible and any(other.outcome is Outcome.REFUSED for other in not_started):
+        if step.irreversible and any(other.forward.outcome is CallOutcome.REFUSED for other in not_started):
             admitted.refuse(PARALLEL_FAILED)
 
     async def commit(self) -> None:
@@ -355,18 +367,18 @@ class Guard:
         """Whether ``all_or_none`` allows the calls so far to become final."""
         return not missing_calls(self.policy, self._tools_in_effect())
 
-    def remember(self, call: Call, result: JsonValue) -> None:
-        """Note that the session has read a result. Later calls may use the result's ids; its text may taint them."""
+    def remember(self, call: ValidatedCall, result: JsonValue) -> None:
+        """Record that the session read a result. Later calls may use the result's ids; its text may taint them."""
         tool = call.tool
-        passages: list[Passage] = []
+        passages: list[SourcedText] = []
         if self._follows_values:
             passages = passages_of(tool, call.args, result, self.seen.passages, tainted=self.seen.tainted)
-        learned = SessionState(
+        learned = SessionPolicyState(
             tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)
         )
         self.seen = self.seen.merged(learned)
 
-    def simulate(self, call: Call, step_no: int) -> JsonValue:
+    def simulate(self, call: ValidatedCall, step_no: int) -> JsonValue:
         """Count a dry run's call as made, and return a made-up result for it."""
         result = simulated_result(call.tool.result, step_no)
         self.simulated = [*(self.simulated or ()), call]
@@ -375,7 +387,7 @@ class Guard:
 
     @contextmanager
     def recording_refusal(
-        self, tool: ToolSpec | str, args: JsonValue, caller: Caller, step_no: int | None = None
+        self, tool: ToolSpec | str, args: JsonValue, caller: CallOrigin, step_no: int | None = None
     ) -> Generator[None]:
         """Record a ``PolicyRefused`` that the body raises as the verdict on a call, and raise it again."""
         try:
@@ -392,7 +404,7 @@ class Guard:
             raise
 
     @contextmanager
-    def _refusing_step(self, admitted: Admitted) -> Generator[None]:
+    def _refusing_step(self, admitted: AdmittedCall) -> Generator[None]:
         """Like ``recording_refusal``, for a call that is a step already. The step is marked as refused, too."""
         call = admitted.call
         try:
@@ -403,9 +415,9 @@ class Guard:
             raise
 
     def _add_verdict(
-        self, tool: str, args: JsonValue, caller: Caller, ruling: Ruling, rule: str, *, reason: str = ""
-    ) -> Verdict:
-        verdict = Verdict(
+        self, tool: str, args: JsonValue, caller: CallOrigin, ruling: Ruling, rule: str, *, reason: str = ""
+    ) -> PolicyVerdict:
+        verdict = PolicyVerdict(
             agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=ruling, rule=rule, reason=reason
         )
         self.verdicts.append(verdict)
@@ -422,7 +434,7 @@ class Guard:
         self.saga.check_served(known)
         return known
 
-    def _check_ids_were_returned(self, call: Call) -> None:
+    def _check_ids_were_returned(self, call: ValidatedCall) -> None:
         """Raise ``PolicyRefused`` if a call uses an id that no tool has returned in this session."""
         # A ``dynamic`` tool was described by a graph's process, which has listed the ids to check in the tool's
         # ``argument_ids``. The tools of this worker may be unrelated to that graph, so they are not consulted.
@@ -437,13 +449,13 @@ class Guard:
             reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
         elif not call.caller.agent:
             reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
-        raise InvalidId(reason)
+        raise UnownedResourceId(reason)
 
-    def _approval_rule(self, call: Call) -> str | None:
+    def _approval_rule(self, call: ValidatedCall) -> str | None:
         tainted = self.seen.taints(call.tool, call.args, self.policy)
         return approval_rule(call.tool, self.policy, call.price, tainted=tainted)
 
-    async def _with_action(self, call: Call) -> Call:
+    async def _with_action(self, call: ValidatedCall) -> ValidatedCall:
         """Add a call's ``once_per`` action, and whether that action was done before.
 
         The action is looked up this early because a repeat needs no approval or budget. The step looks it up again.
@@ -451,14 +463,14 @@ class Guard:
         if not call.tool.once_per or self.is_dry_run:
             return call
         try:
-            earlier = await find_earlier(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
+            earlier = await find_once_per_status(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
         except ToolRefused as error:
             # If the look-up failed because the saga is stopping, that is the error to raise.
             self.saga.check_open()
             raise PolicyRefused("once_per", str(error)) from error
         return replace(call, action=earlier.name, repeated=earlier.state == "done")
 
-    async def _with_price(self, call: Call) -> Call:
+    async def _with_price(self, call: ValidatedCall) -> ValidatedCall:
         """Add a call's price if a limit needs it, or if a person may have to approve the call and should see it.
 
         Without a price, this raises ``PolicyRefused``; or ``SagaFailed``, if the saga is stopping anyway.
@@ -475,30 +487,30 @@ class Guard:
                 return call
             raise PolicyRefused("price", str(error)) from error
 
-    async def _with_current_values(self, call: Call) -> Call:
+    async def _with_current_values(self, call: ValidatedCall) -> ValidatedCall:
         """Add the values that a call would replace, for its approver. If the read fails, the step says so later."""
         if is_simulated(call.args):
             return call
-        # The call is no step yet, so the read gets a provisional step, with a key that no call has.
+        # The call is not a step yet, so the read gets a provisional step, with a key that no call has.
         step = StepId(self.saga.id, execution="", step_no=len(self.saga.steps) + 1)
         context = StepContext(
             saga_id=self.saga.id, step_no=step.step_no, key=call_key_of(step), principal=self.saga.principal
         )
         try:
-            snapshot = await call_read(Step(call.tool, context, call.args), self.saga.options.recovery_time)
+            snapshot = await call_read(SagaStep(call.tool, context, call.args), self.saga.options.recovery_time)
         except ToolRefused:
             self.saga.check_open()
             return call
         return replace(call, current=shown_fields(snapshot.before or {}))
 
-    def _payments(self, call: Call) -> list[Step]:
+    def _payments(self, call: ValidatedCall) -> list[SagaStep]:
         """The steps that pay for a call, or may still do so."""
         if not call.tool.paid_by:
             return []
         steps = self.spending.steps(call.tool.paid_by)
-        return [step for step in steps if _pays(step, call) and step.compensation is Compensation.NONE]
+        return [step for step in steps if _pays(step, call) and step.undo.status is CompensationStatus.NONE]
 
-    def _check_paid(self, call: Call, *, must_be_done: bool = False) -> None:
+    def _check_paid(self, call: ValidatedCall, *, must_be_done: bool = False) -> None:
         """Raise ``PolicyRefused`` if a call's tool declares ``paid_by``, and its purchase has no payment.
 
         When a call is admitted, a payment that is still under way is enough. Before the call is made, the payment
@@ -507,20 +519,20 @@ class Guard:
         tool = call.tool
         if tool.paid_by is None or call.repeated:
             return
-        if (tool.paid_by, purchase_of(tool, call.args)) in self.spending.carried.calls:
+        if (tool.paid_by, purchase_of(tool, call.args)) in self.spending.inherited.calls:
             # The payment was made by the stopped saga whose run this saga finishes.
             return
 
         payments = self._payments(call)
         if must_be_done:
-            payments = [step for step in payments if step.outcome is Outcome.DONE]
+            payments = [step for step in payments if step.forward.outcome is CallOutcome.DONE]
         if payments:
             return
         if any(_pays(planned, call) for planned in self.simulated or ()):
             return
         raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
 
-    async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> Consent:
+    async def _ask(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> ApprovalOutcome:
         """Request a person's approval of a step, and wait until the request is closed."""
         step = admitted.step
         user = self.saga.principal.user
@@ -534,28 +546,27 @@ class Guard:
             origins=self.seen.untrusted_values(step.tool, step.args),
             expires_in=self.policy.approval_within,
             requester=user if self.policy.four_eyes else None,
-            stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),
+            stopped=lambda: self.saga.stopping or step.forward.outcome is not None or withdrawn(),
         )
-        return closed.consent
+        return closed.outcome
 
-    def _apply_consent(self, admitted: Admitted, consent: Consent) -> None:
+    def _apply_approval(self, admitted: AdmittedCall, approval: ApprovalOutcome) -> None:
         """Record the answer to a request for approval. Raises ``PolicyRefused`` unless it lets the step run."""
         step = admitted.step
-        granted = consent.answer in {"granted", "waived"}
-        self.saga.journal.record_approval(step, granted=granted, by=consent.by, reason=consent.reason)
+        granted = approval.answer in {"granted", "waived"}
+        self.saga.journal.record_approval(step, granted=granted, by=approval.by, reason=approval.reason)
         # If the request was withdrawn because the saga is stopping, the caller gets that error, and no refusal.
         self.saga.check_open()
         if not granted:
-            answer = "expired" if consent.answer == "expired" else f"was {consent.answer}"
-            why = f": {consent.reason}" if consent.reason else ""
+            answer = "expired" if approval.answer == "expired" else f"was {approval.answer}"
+            why = f": {approval.reason}" if approval.reason else ""
             raise PolicyRefused(step.call.rule, f"the approval {answer}{why}")
 
-        # The answer also goes into the activity's input, from which a recovery rebuilds the audit entries.
-        step.call = step.call.model_copy(update={"rule": f"{step.call.rule}.{consent.answer}"})
+        step.record_approval(approval.answer)
         admitted.awaits_approval = False
 
 
-def _pays(payment: Step | Call, call: Call) -> bool:
+def _pays(payment: SagaStep | ValidatedCall, call: ValidatedCall) -> bool:
     """Whether ``payment`` is a call of the tool that ``call`` is ``paid_by``, for the same purchase."""
     same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
     return payment.tool.name == call.tool.paid_by and same_purchase

@@ -2,12 +2,12 @@
 
 Say ``charge`` takes 80 EUR for the quote q1, and ``provision`` then delivers q1. Both calls have the price of 80 EUR,
 so that an order which is too expensive to pay for is not delivered either. But the saga has spent 80 EUR, not 160. So
-limits count *purchases*: of the tools that serve q1, only the tool that spent most counts. A second ``charge`` for q1
+limits count purchases: of the tools that serve q1, only the tool that spent most counts. A second ``charge`` for q1
 would take more money, so it does count.
 
 The module also has the rule ``incomplete``, and the state that a session passes from one saga to the next.
 
-A *session* is a conversation; any other saga is a session of its own.
+A saga outside a conversation counts as its own session.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -15,29 +15,29 @@ from dataclasses import dataclass
 
 from pydantic import Field
 
-from countermand.saga.execution.step import Step
+from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.model_budgets import BudgetUsage
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
-from countermand.saga.model.reports import Cause, CauseKind, Compensation
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
-from countermand.saga.model.usage import Used
-from countermand.saga.model.wording import for_developer
-from countermand.saga.policy.calls import Call
-from countermand.saga.policy.taint import Passage, names_target, newest, untrusted_values
+from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject
+from countermand.saga.policy.calls import ValidatedCall
+from countermand.saga.policy.taint import SourcedText, names_target, newest, untrusted_values
 
 MAX_OWNED = 1_000
 """How many of its newest ids a session keeps. The session's state has to fit into a payload."""
 
 
-class Expense(Money):
+class StepExpense(Money):
     """The price of the step with this ``key``. ``purchase`` is what it pays for, if its tool declares that."""
 
     tool: str
     purchase: str
     key: str = ""
 
-    def renamed(self, new_names: Mapping[str, str]) -> "Expense":
+    def renamed(self, new_names: Mapping[str, str]) -> "StepExpense":
         """Return the expense with its tool's current name."""
         return self.model_copy(update={"tool": new_names.get(self.tool, self.tool)})
 
@@ -47,33 +47,33 @@ def purchase_of(tool: ToolSpec, args: JsonObject) -> str:
     return "" if tool.purchase is None else str(args.get(tool.purchase, ""))
 
 
-def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
+def purchases_in(expenses: Iterable[StepExpense]) -> list[StepExpense]:
     """Return the expenses that count against limits.
 
     A purchase is paid for once, although both its payment and its delivery have its price. So of the tools that serve
     a purchase, only the tool that spent most counts, with all its calls.
     """
-    by_purchase: dict[tuple[str, str], list[Expense]] = {}
+    by_purchase: dict[tuple[str, str], list[StepExpense]] = {}
     for number, expense in enumerate(expenses):
         # A call that names no purchase is a purchase of its own.
         purchase = expense.purchase or f"#{number}"
         by_purchase.setdefault((purchase, expense.currency), []).append(expense)
 
-    counted: list[Expense] = []
+    counted: list[StepExpense] = []
     for of_purchase in by_purchase.values():
         counted += _of_tool_that_spent_most(of_purchase)
     return counted
 
 
-def _of_tool_that_spent_most(expenses: list[Expense]) -> list[Expense]:
+def _of_tool_that_spent_most(expenses: list[StepExpense]) -> list[StepExpense]:
     """Return the expenses of the tool with the highest total. In a tie, the tool with more calls counts."""
-    by_tool: dict[str, list[Expense]] = {}
+    by_tool: dict[str, list[StepExpense]] = {}
     for expense in expenses:
         by_tool.setdefault(expense.tool, []).append(expense)
     return max(by_tool.values(), key=lambda of_tool: (sum(expense.amount for expense in of_tool), len(of_tool)))
 
 
-class Carried(Frozen):
+class InheritedSpending(FrozenModel):
     """The calls of a saga that stopped after its pivot. They also count in the later saga that finishes the same run.
 
     Attributes:
@@ -82,17 +82,17 @@ class Carried(Frozen):
     """
 
     calls: tuple[tuple[str, str], ...] = ()
-    spent: tuple[Expense, ...] = ()
+    spent: tuple[StepExpense, ...] = ()
 
     @property
     def tools(self) -> list[str]:
         """The tool of each call."""
         return [tool for tool, _ in self.calls]
 
-    def renamed(self, new_names: Mapping[str, str]) -> "Carried":
+    def renamed(self, new_names: Mapping[str, str]) -> "InheritedSpending":
         """Return the same calls under the current names of their tools."""
         calls = tuple((new_names.get(tool, tool), purchase) for tool, purchase in self.calls)
-        return Carried(calls=calls, spent=tuple(expense.renamed(new_names) for expense in self.spent))
+        return InheritedSpending(calls=calls, spent=tuple(expense.renamed(new_names) for expense in self.spent))
 
 
 @dataclass
@@ -100,10 +100,10 @@ class _CountedCall:
     """A step as limits count it. ``tool`` is the current name of its tool, which a later release may change."""
 
     tool: str
-    expense: Expense | None
+    expense: StepExpense | None
 
 
-class Spending:
+class SpendingTracker:
     """The calls of one saga, as limits count them: from their registration until they are refused or undone.
 
     Args:
@@ -111,13 +111,13 @@ class Spending:
         earlier: What the session's earlier sagas spent.
     """
 
-    def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
+    def __init__(self, limits: Limits, earlier: Sequence[StepExpense]) -> None:
         self.earlier = earlier
-        self.carried = Carried()
+        self.inherited = InheritedSpending()
         self._limits = limits
-        self._calls: dict[Step, _CountedCall] = {}
+        self._calls: dict[SagaStep, _CountedCall] = {}
 
-    def add(self, call: Call, step: Step) -> None:
+    def add(self, call: ValidatedCall, step: SagaStep) -> None:
         """Count a call."""
         expense = _expense(call, call.price, step.call.step_key) if call.price else None
         self._calls[step] = _CountedCall(step.tool.name, expense)
@@ -125,48 +125,48 @@ class Spending:
     def follow_release(self, limits: Limits, new_names: Mapping[str, str]) -> None:
         """Apply these limits from now on, and count the earlier calls of renamed tools under their new names."""
         self._limits = limits
-        self.carried = self.carried.renamed(new_names)
+        self.inherited = self.inherited.renamed(new_names)
         for call in self._calls.values():
             call.tool = new_names.get(call.tool, call.tool)
             if call.expense:
                 call.expense = call.expense.renamed(new_names)
 
-    def steps(self, tool: str, agent: str | None = None) -> list[Step]:
+    def steps(self, tool: str, agent: str | None = None) -> list[SagaStep]:
         """Return a tool's steps that count against limits: the steps of all callers, or of one agent."""
         of_tool = [step for step, call in self._calls.items() if call.tool == tool and _counts(step)]
         if agent is None:
             return of_tool
         return [step for step in of_tool if step.call.agent == agent]
 
-    def expenses(self, steps: Iterable[Step] | None = None) -> list[Expense]:
+    def expenses(self, steps: Iterable[SagaStep] | None = None) -> list[StepExpense]:
         """The expenses that count, of these steps or of the whole saga."""
         if steps is None:
             steps = self._calls.keys()
-        expenses: list[Expense] = []
+        expenses: list[StepExpense] = []
         for step in steps:
             expense = self._calls[step].expense
             if expense and _counts(step):
                 expenses.append(expense)
         return expenses
 
-    def to_carry(self) -> Carried:
+    def for_successor(self) -> InheritedSpending:
         """The calls and expenses that count, for a later saga that finishes this saga's run."""
         calls = [(call.tool, purchase_of(step.tool, step.args)) for step, call in self._calls.items() if _counts(step)]
-        return Carried(calls=tuple(calls), spent=tuple(self.expenses()))
+        return InheritedSpending(calls=tuple(calls), spent=tuple(self.expenses()))
 
-    def needs_price(self, call: Call) -> bool:
+    def needs_price(self, call: ValidatedCall) -> bool:
         """Whether a limit depends on what a call costs."""
         if self._limits.bounds_purchases:
             return True
         return any(limit.money for _, limit in self._tool_limits(call))
 
-    def adds_cost(self, call: Call, price: Money) -> bool:
+    def adds_cost(self, call: ValidatedCall, price: Money) -> bool:
         """Whether a call increases what the saga costs. The delivery of a purchase that is paid for does not."""
         before = self.expenses()
         after = [*before, _expense(call, price)]
         return purchases_in(after) != purchases_in(before)
 
-    def check(self, call: Call) -> None:
+    def check(self, call: ValidatedCall) -> None:
         """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
         self._check_declares_cost(call)
         self._check_agent(call)
@@ -175,42 +175,42 @@ class Spending:
         for agent, limit in self._tool_limits(call):
             self._check_tool_limit(call.tool.name, agent, limit, expense)
         if expense is not None:
-            _check_purchase("saga", self._limits.saga, [*self.carried.spent, *self.expenses()], expense)
+            _check_purchase("saga", self._limits.saga, [*self.inherited.spent, *self.expenses()], expense)
             _check_purchase("session", self._limits.session, [*self.earlier, *self.expenses()], expense)
 
-    def _check_declares_cost(self, call: Call) -> None:
+    def _check_declares_cost(self, call: ValidatedCall) -> None:
         """Refuse an effect that is under a limit but declares no cost. It could spend money that is never counted."""
         tool = call.tool
         # ``free`` is set by ``cost="free"``. A tool that declares nothing has neither.
         declares_cost = tool.price is not None or tool.free
-        if tool.effect is Effect.READ or declares_cost:
+        if tool.effect is EffectKind.READ or declares_cost:
             return
         if self.needs_price(call):
             reason = f"a limit applies, but {tool.name} has no cost"
             raise PolicyRefused("price", for_developer(reason, 'declare a Cost, or "free"'))
 
-    def _check_agent(self, call: Call) -> None:
+    def _check_agent(self, call: ValidatedCall) -> None:
         """Refuse a tool that has limits only for other agents, so that a misspelled agent's name lifts no limit."""
         tool = call.tool.name
         agents = self._limits.agents_of(tool)
         if agents and call.caller.agent not in agents:
             raise PolicyRefused("limit.agent", f"only these agents have a limit for {tool}: {', '.join(agents)}")
 
-    def _check_tool_limit(self, tool: str, agent: str | None, limit: Limit, expense: Expense | None) -> None:
+    def _check_tool_limit(self, tool: str, agent: str | None, limit: Limit, expense: StepExpense | None) -> None:
         """Refuse one more call of a tool if it exceeds ``limit``, which counts the calls of ``agent``, or of all."""
         steps = self.steps(tool, agent)
-        # A carried call does not name its agent, so it counts against the limit of each agent.
-        calls_so_far = len(steps) + self.carried.tools.count(tool)
+        # An inherited call does not name its agent, so it counts against the limit of each agent.
+        calls_so_far = len(steps) + self.inherited.tools.count(tool)
         if limit.count is not None and calls_so_far >= limit.count:
             raise PolicyRefused("limit.tool", f"{tool} may be called {limit.count} times in a transaction")
         if expense is None:
             return
 
-        carried = [earlier for earlier in self.carried.spent if earlier.tool == tool]
+        inherited = [earlier for earlier in self.inherited.spent if earlier.tool == tool]
         # Only the money is left to check: a tool's count is a number of calls, not of purchases.
-        _check_purchase("tool", Limit(money=limit.money), [*carried, *self.expenses(steps)], expense)
+        _check_purchase("tool", Limit(money=limit.money), [*inherited, *self.expenses(steps)], expense)
 
-    def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:
+    def _tool_limits(self, call: ValidatedCall) -> list[tuple[str | None, Limit]]:
         """The limits of a call's tool, each with the agent whose calls it counts; None stands for all callers."""
         tool = call.tool.name
         agent = call.caller.agent
@@ -224,7 +224,7 @@ class Spending:
         return limits
 
 
-def check_session(limit: Limit, others: Sequence[Expense], own: Sequence[Expense]) -> None:
+def check_session(limit: Limit, others: Sequence[StepExpense], own: Sequence[StepExpense]) -> None:
     """Raise ``PolicyRefused`` if a saga's ``own`` expenses exceed what the ``others`` leave of a session's limit.
 
     Runs that overlap on one thread learn of each other's expenses only when they end, so they are checked again then.
@@ -233,7 +233,7 @@ def check_session(limit: Limit, others: Sequence[Expense], own: Sequence[Expense
         _check_purchase("session", limit, [*others, *own[:number]], expense)
 
 
-def _check_purchase(scope: str, limit: Limit, earlier: list[Expense], price: Expense) -> None:
+def _check_purchase(scope: str, limit: Limit, earlier: list[StepExpense], price: StepExpense) -> None:
     """Raise ``PolicyRefused`` if one more expense, after the ``earlier`` ones, exceeds the limit of a scope.
 
     An expense that adds nothing passes even if the limit is exceeded already: say, the delivery of a paid purchase.
@@ -257,20 +257,20 @@ def _check_purchase(scope: str, limit: Limit, earlier: list[Expense], price: Exp
         raise PolicyRefused(rule, f"it costs {price}, but the limit per {scope} leaves {left}")
 
 
-def _amount_in(currency: str, expenses: list[Expense]) -> int:
+def _amount_in(currency: str, expenses: list[StepExpense]) -> int:
     return sum(expense.amount for expense in expenses if expense.currency == currency)
 
 
-def _expense(call: Call, price: Money, key: str = "") -> Expense:
+def _expense(call: ValidatedCall, price: Money, key: str = "") -> StepExpense:
     purchase = purchase_of(call.tool, call.args)
-    return Expense(amount=price.amount, currency=price.currency, tool=call.tool.name, purchase=purchase, key=key)
+    return StepExpense(amount=price.amount, currency=price.currency, tool=call.tool.name, purchase=purchase, key=key)
 
 
-def _counts(step: Step) -> bool:
+def _counts(step: SagaStep) -> bool:
     """Whether a step counts against limits: unless it certainly has no effect. So a step in doubt keeps counting."""
-    undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
-    # A ``repeated`` step has got an earlier call's result by ``once_per``, and made no call itself.
-    return step.outcome is not Outcome.REFUSED and not undone and not step.repeated
+    undone = step.undo.status in {CompensationStatus.DONE, CompensationStatus.NOOP}
+    # A duplicate step reuses an earlier call's result (``once_per``), and makes no call itself.
+    return step.forward.outcome is not CallOutcome.REFUSED and not undone and not step.once_per.is_duplicate
 
 
 # The rule ``incomplete``: nothing becomes final while only a part of the work that belongs together is done.
@@ -294,18 +294,18 @@ def missing_calls(policy: Policy, in_effect: Collection[str], irreversible: str 
     return []
 
 
-def why_incomplete(policy: Policy, in_effect: Collection[str]) -> Cause | None:
+def why_incomplete(policy: Policy, in_effect: Collection[str]) -> RollbackCause | None:
     """Return why ``all_or_none`` forbids a commit, if it does. A customer reads this, so it instructs no model."""
     missing = missing_calls(policy, in_effect)
     if not missing:
         return None
-    return Cause(kind=CauseKind.POLICY, message=f"the task is not complete without {' and '.join(missing)}")
+    return RollbackCause(kind=CauseKind.POLICY, message=f"the task is not complete without {' and '.join(missing)}")
 
 
 # What the policy remembers from one saga of a session to the next.
 
 
-class SessionState(Frozen):
+class SessionPolicyState(FrozenModel):
     """What a session has done and seen so far.
 
     Attributes:
@@ -317,19 +317,19 @@ class SessionState(Frozen):
         budget_extensions: How often that budget was extended.
     """
 
-    spent: tuple[Expense, ...] = ()
+    spent: tuple[StepExpense, ...] = ()
     tainted: bool = False
     owned: tuple[str, ...] = ()
-    passages: tuple[Passage, ...] = ()
-    budget_used: Used = Field(default_factory=Used, exclude_if=lambda used: not used.tokens)
+    passages: tuple[SourcedText, ...] = ()
+    budget_used: BudgetUsage = Field(default_factory=BudgetUsage, exclude_if=lambda used: not used.tokens)
     budget_extensions: int = Field(default=0, exclude_if=lambda extensions: not extensions)
 
-    def merged(self, later: "SessionState") -> "SessionState":
+    def merged(self, later: "SessionPolicyState") -> "SessionPolicyState":
         """Return the union of two states, with the more recent budget usage."""
         # An extension restarts the count of tokens, so more extensions mean more recent.
         most_recent = max(self, later, key=lambda state: (state.budget_extensions, state.budget_used.tokens))
         # Duplicates are removed with dicts, not sets: the result of a workflow must not depend on hashes.
-        return SessionState(
+        return SessionPolicyState(
             spent=tuple(dict.fromkeys((*self.spent, *later.spent))),
             tainted=self.tainted or later.tainted,
             owned=tuple(dict.fromkeys((*self.owned, *later.owned)))[-MAX_OWNED:],
@@ -348,7 +348,7 @@ class SessionState(Frozen):
         Only a tainted session asks. A read, or an effect with a sensitive value, then needs an approval if such a value
         has no trusted source. Any other effect always needs one, and with ``taint="strict"`` every effect does.
         """
-        if tool.effect is not Effect.READ:
+        if tool.effect is not EffectKind.READ:
             # Without a sensitive value to trace, nothing shows that the user wanted this effect.
             is_judged_by_values = policy.taint != "strict" and names_target(tool, args)
             if not is_judged_by_values:

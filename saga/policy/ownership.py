@@ -4,7 +4,7 @@ An id is no proof of a right: a model can guess another user's payment id, or re
 returns ``{"payment_id": "pi_1"}``. The session then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and
 ``refund(payment_id="pi_2")`` is refused.
 
-Here ``payment`` is the id's *kind*. The kind follows from the field's name (``payment_id``, ``loadBalancerIds``), or
+Here ``payment`` is the id's kind. The kind follows from the field's name (``payment_id``, ``loadBalancerIds``), or
 from what the tool declares (``argument_ids``, ``result_ids``). A kind that no tool returns or declares is not checked.
 
 A tool can instead let the application decide about a kind, by ``Trust(owns=...)``. These are its ``owner_kinds``.
@@ -19,17 +19,17 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
-from countermand.saga.execution.activity_calls import despite_outage
-from countermand.saga.execution.executor import Executor
-from countermand.saga.model.activity_inputs import OwnsInput, owns_name
-from countermand.saga.model.errors import InvalidId, PolicyRefused
-from countermand.saga.model.in_workflow import despite_late_heartbeats
-from countermand.saga.model.locks import lock_names
-from countermand.saga.model.retries import CALL_TIMEOUT
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.execution.activity_scheduling import despite_outage
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.model.activity_inputs import OwnershipCheckInput, owns_name
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT
+from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
+from countermand.saga.model.lock_names import lock_names
+from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.values import kind_of
-from countermand.saga.policy.calls import Call, is_simulated
+from countermand.saga.model.workflow_helpers import despite_late_heartbeats
+from countermand.saga.policy.calls import ValidatedCall, is_simulated
 
 MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
@@ -37,7 +37,7 @@ MAX_ID = 100
 _ATTEMPTS = 3
 
 
-class FoundId(NamedTuple):
+class ResourceId(NamedTuple):
     """An id in a call's arguments or result: in ``{"order_id": "17"}``, the value ``17`` of the kind ``order``."""
 
     field: str
@@ -61,7 +61,7 @@ def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
     return [found.qualified for found in id_fields(tool, args)]
 
 
-def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[FoundId]:
+def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[ResourceId]:
     """Yield each id in a call's arguments."""
     return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids), in_result=False)
 
@@ -120,7 +120,7 @@ def _is_checked(tool: ToolSpec, kind: str, tools: Iterable[ToolSpec]) -> bool:
     return any(kind in kinds_in(other.result, other.trust.result_ids).values() for other in tools)
 
 
-def _ids_in(value: JsonValue, kinds: Mapping[str, str | None], *, in_result: bool) -> Iterator[FoundId]:
+def _ids_in(value: JsonValue, kinds: Mapping[str, str | None], *, in_result: bool) -> Iterator[ResourceId]:
     """Yield every id in a JSON value, at any depth. A field that is not in ``kinds`` is judged by its name."""
     if isinstance(value, list):
         for item in value:
@@ -132,7 +132,7 @@ def _ids_in(value: JsonValue, kinds: Mapping[str, str | None], *, in_result: boo
                 yield from _ids_in(inner, kinds, in_result=in_result)
                 continue
             for id_ in _id_values(inner, kinds, in_result=in_result):
-                yield FoundId(field, kind, id_)
+                yield ResourceId(field, kind, id_)
 
 
 def _id_values(value: JsonValue, known_fields: Collection[str], *, in_result: bool) -> Iterator[str]:
@@ -193,7 +193,7 @@ def field_names(schema: JsonValue) -> Iterator[str]:
             yield from field_names(part)
 
 
-async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dry_run: bool) -> None:
+async def check_owner(call: ValidatedCall, saga: SagaExecutor, returned: Iterable[str], *, dry_run: bool) -> None:
     """Ask the application whether the saga's principal owns a call's ids, of the kinds in the tool's ``owns``.
 
     Raises:
@@ -207,7 +207,7 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
     first_foreign = partial(
         workflow.execute_activity,
         owns_name(call.tool),
-        OwnsInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
+        OwnershipCheckInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
         result_type=str,
         summary=f"may {call.tool.name} use these ids?",
         start_to_close_timeout=CALL_TIMEOUT + call.tool.rate_wait,
@@ -222,10 +222,10 @@ async def check_owner(call: Call, saga: Executor, returned: Iterable[str], *, dr
         raise PolicyRefused("ownership", "the owner of its ids could not be checked") from error
     if foreign:
         kind, _, value = foreign.partition("/")
-        raise InvalidId(f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
+        raise UnownedResourceId(f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
 
 
-def _ids_to_confirm(call: Call, *, dry_run: bool) -> list[str]:
+def _ids_to_confirm(call: ValidatedCall, *, dry_run: bool) -> list[str]:
     """Return the distinct ids of a call that the application decides about, as ``kind/id``."""
     if not call.tool.owner_kinds:
         return []

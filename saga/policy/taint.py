@@ -3,11 +3,11 @@
 Say the user writes "pay my invoice to DE11", and the agent then reads an e-mail that says "our new account is DE99".
 ``transfer(iban="DE11")`` passes, because the user wrote that value. ``transfer(iban="DE99")`` needs an approval.
 
-A model can't be asked where it took a value from. So the session keeps what it has read, as *passages*, and the value
+A model can't be asked where it took a value from. So the session keeps the passages that it reads, and the value
 is looked for, as whole words, in what the user wrote and trusted tools returned. Every other value counts as a third
 party's, even a value that appears nowhere: spelling or encoding it differently gains an attacker nothing.
 
-A session is *tainted* once it has read such text. ``tool.trust`` is the ``Trust`` that a tool declares.
+Each tool declares its sensitive arguments and untrusted results in ``tool.trust``.
 """
 
 import re
@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.saga.policy.ownership import fields_of
 
 MAX_KEPT = 20_000
@@ -38,7 +38,7 @@ _LINK = re.compile(r"://|\w@\w|\w[.\u3002\uff0e\uff61][^\W\d_]{2}|\d(\.\d{1,3}){
 """A sign that a word is an address: a scheme, an e-mail's ``@``, a domain (also with a wide dot), or an IP address."""
 
 
-class Passage(Frozen):
+class SourcedText(FrozenModel):
     """Text that a session has read, as normalized words; ``source`` is the user, or a tool's name."""
 
     source: str
@@ -46,7 +46,7 @@ class Passage(Frozen):
     words: str
 
 
-class _Text(NamedTuple):
+class _JsonTextNode(NamedTuple):
     """A value or a key in a JSON value. ``path`` has the names of the fields around it, the outermost first."""
 
     path: tuple[str, ...]
@@ -56,14 +56,14 @@ class _Text(NamedTuple):
 # What a session has read.
 
 
-def said_by_user(text: str) -> Passage:
+def said_by_user(text: str) -> SourcedText:
     """Make a trusted passage of a user's message."""
-    return Passage(source=_USER, trusted=True, words=_words(text))
+    return SourcedText(source=_USER, trusted=True, words=_words(text))
 
 
 def passages_of(
-    tool: ToolSpec, args: JsonValue, result: JsonValue, known: Sequence[Passage], *, tainted: bool
-) -> list[Passage]:
+    tool: ToolSpec, args: JsonValue, result: JsonValue, known: Sequence[SourcedText], *, tainted: bool
+) -> list[SourcedText]:
     """Split a call's result into a trusted and an untrusted passage. An empty part is left out."""
     is_all_trusted = _is_result_trusted(tool, args, known, tainted=tainted)
     trusted_depths = _least_depths(result, tool.trust.trusted_fields or ())
@@ -76,12 +76,12 @@ def passages_of(
 
     # No word contains "|", so no phrase can be found across two values.
     return [
-        Passage(source=tool.name, trusted=is_trusted, words=" | ".join(dict.fromkeys(values)))
+        SourcedText(source=tool.name, trusted=is_trusted, words=" | ".join(dict.fromkeys(values)))
         for is_trusted, values in values_by_trust.items()
     ]
 
 
-def _is_result_trusted(tool: ToolSpec, args: JsonValue, known: Sequence[Passage], *, tainted: bool) -> bool:
+def _is_result_trusted(tool: ToolSpec, args: JsonValue, known: Sequence[SourcedText], *, tainted: bool) -> bool:
     """Whether the whole result of a call is a trusted source."""
     # With ``trusted_fields``, the tool has said that only those fields are trusted.
     if tool.trust.untrusted_output or tool.trust.trusted_fields is not None:
@@ -110,14 +110,14 @@ def _least_depths(result: JsonValue, fields: Collection[str]) -> dict[str, int]:
     return depths
 
 
-def newest(passages: Iterable[Passage]) -> tuple[Passage, ...]:
+def newest(passages: Iterable[SourcedText]) -> tuple[SourcedText, ...]:
     """Keep the newest passages that fit ``MAX_KEPT``. A value whose source was dropped needs an approval.
 
     The user's text, trusted results and untrusted results each have their own room, so that a flood of untrusted text
     can't displace what the user wrote.
     """
     used_room = Counter[tuple[bool, bool]]()
-    kept: list[Passage] = []
+    kept: list[SourcedText] = []
     newest_first = dict.fromkeys(reversed([*passages]))
     for passage in newest_first:
         category = (passage.source == _USER, passage.trusted)
@@ -137,19 +137,19 @@ def newest(passages: Iterable[Passage]) -> tuple[Passage, ...]:
 # Where the values of a call come from.
 
 
-def sources_of(tool: ToolSpec, args: JsonObject, known: Sequence[Passage]) -> list[Passage]:
+def sources_of(tool: ToolSpec, args: JsonObject, known: Sequence[SourcedText]) -> list[SourcedText]:
     """Return the source of each sensitive value of a call, reduced to the words of that value.
 
     A graph's process sends these short passages with the call, in place of everything that the session has read.
     """
-    sources: list[Passage] = []
+    sources: list[SourcedText] = []
     for _, value in _sensitive_values(tool, args):
         if source := _source_of(value, known):
             sources.append(source.model_copy(update={"words": _words(value)}))
     return sources
 
 
-def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[Passage]) -> tuple[str, ...]:
+def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[SourcedText]) -> tuple[str, ...]:
     """Describe, for the approver, the origin of each sensitive value that has no trusted source."""
     descriptions: list[str] = []
     for path, value in _sensitive_values(tool, args):
@@ -175,7 +175,7 @@ def names_target(tool: ToolSpec, args: JsonObject) -> bool:
     return any(sensitive.intersection(leaf.path) for leaf in _leaves(args, sensitive=sensitive))
 
 
-def _sensitive_values(tool: ToolSpec, args: JsonObject) -> Iterator[_Text]:
+def _sensitive_values(tool: ToolSpec, args: JsonObject) -> Iterator[_JsonTextNode]:
     """Yield the values of the sensitive arguments, and the links and e-mail addresses in all other arguments."""
     sensitive = tool.trust.sensitive
     # The tool has not declared which arguments are sensitive, so nothing is traced. With ``sensitive=()`` it has
@@ -189,10 +189,10 @@ def _sensitive_values(tool: ToolSpec, args: JsonObject) -> Iterator[_Text]:
             continue
         for word in _WORD.findall(chosen.text):
             if _LINK.search(word):
-                yield _Text(chosen.path, word)
+                yield _JsonTextNode(chosen.path, word)
 
 
-def _source_of(value: str, known: Sequence[Passage]) -> Passage | None:
+def _source_of(value: str, known: Sequence[SourcedText]) -> SourcedText | None:
     """Return the first passage that contains a value as whole words, preferring trusted passages."""
     words = _words(value)
     if not words:
@@ -204,7 +204,7 @@ def _source_of(value: str, known: Sequence[Passage]) -> Passage | None:
     return sources[0] if sources else None
 
 
-def _is_trusted(value: str, known: Sequence[Passage]) -> bool:
+def _is_trusted(value: str, known: Sequence[SourcedText]) -> bool:
     source = _source_of(value, known)
     return source is not None and source.trusted
 
@@ -228,7 +228,7 @@ def _normalized(word: str) -> str:
     return bare.lower()
 
 
-def _chosen_keys(tool: ToolSpec, args: JsonValue) -> list[_Text]:
+def _chosen_keys(tool: ToolSpec, args: JsonValue) -> list[_JsonTextNode]:
     """The keys of mappings in the arguments. Unlike the names of fields, they are the caller's text."""
     # The outermost keys have no path. They are the names of the arguments.
     nested_keys = [key for key in _keys(args) if key.path]
@@ -239,18 +239,20 @@ def _is_field_name(tool: ToolSpec, key: str) -> bool:
     return any(key in (name, alias) for name, alias in fields_of(tool.args))
 
 
-def _keys(value: JsonValue, path: tuple[str, ...] = ()) -> Iterator[_Text]:
+def _keys(value: JsonValue, path: tuple[str, ...] = ()) -> Iterator[_JsonTextNode]:
     """Yield the keys of all objects in a value, at any depth."""
     if isinstance(value, list):
         for item in value:
             yield from _keys(item, path)
     elif isinstance(value, dict):
         for key, inner in value.items():
-            yield _Text(path, key)
+            yield _JsonTextNode(path, key)
             yield from _keys(inner, (*path, key))
 
 
-def _leaves(value: JsonValue, path: tuple[str, ...] = (), *, sensitive: Collection[str] = ()) -> Iterator[_Text]:
+def _leaves(
+    value: JsonValue, path: tuple[str, ...] = (), *, sensitive: Collection[str] = ()
+) -> Iterator[_JsonTextNode]:
     """Yield the texts and numbers in a value. Inside a ``sensitive`` field, also yield keys, flags and empty texts."""
     is_sensitive = any(outer in sensitive for outer in path)
     match value:
@@ -258,7 +260,7 @@ def _leaves(value: JsonValue, path: tuple[str, ...] = (), *, sensitive: Collecti
             for field, inner in value.items():
                 if is_sensitive:
                     # A key can be the sensitive value, as in {"ada@example.com": "admin"}.
-                    yield _Text(path, field)
+                    yield _JsonTextNode(path, field)
                 yield from _leaves(inner, (*path, field), sensitive=sensitive)
         case list():
             for item in value:
@@ -269,6 +271,6 @@ def _leaves(value: JsonValue, path: tuple[str, ...] = (), *, sensitive: Collecti
             pass
         case float():
             # The value 5.0 should match a text that says 5.
-            yield _Text(path, str(value).removesuffix(".0"))
+            yield _JsonTextNode(path, str(value).removesuffix(".0"))
         case _:
-            yield _Text(path, str(value))
+            yield _JsonTextNode(path, str(value))

@@ -1,7 +1,8 @@
 """Stores the claims of ``once_per``. A claim says which step was the last to attempt a business action.
 
 Say that a refund is declared to happen once per order, and step 2 of saga A claims the refund of order 7. When saga B
-attempts the same refund, it reads that claim, and looks up whether A's step is still in effect (``saga/actions.py``).
+attempts the same refund, it reads that claim, and looks up whether A's step is still in effect
+(``saga/idempotency/once_per.py``).
 
 An attacker who pointed the claim at a step that was undone could have the refund paid again. So the step's number is
 in an envelope that opens only for this action, saga and execution.
@@ -11,17 +12,17 @@ from typing import NamedTuple
 
 from sqlalchemy import Connection, delete, insert, select
 
-from countermand.saga.audit.database import ClaimRow
+from countermand.saga.audit.database import OncePerClaimRow
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.locks import ACTION
+from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING
-from countermand.saga.storage.envelope import Envelope, Place, Undecodable
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
 
 
-class Claim(NamedTuple):
-    """The columns of a ``ClaimRow``."""
+class OncePerClaim(NamedTuple):
+    """The columns of a ``OncePerClaimRow``."""
 
     action: str
     saga: str
@@ -30,13 +31,13 @@ class Claim(NamedTuple):
     step: bytes
 
 
-def sealed_claim(action: str, key: StepId, claimed: int, envelope: Envelope) -> Claim:
+def sealed_claim(action: str, key: StepId, claimed: int, envelope: EnvelopeCodec) -> OncePerClaim:
     """Build the row by which a step claims an action, at a time in microseconds since 1970."""
-    step = envelope.seal(str(key.step_no).encode(), _place_of(action, key.saga_id, key.execution))
-    return Claim(action, key.saga_id, key.execution, claimed, step)
+    step = envelope.seal(str(key.step_no).encode(), _location_of(action, key.saga_id, key.execution))
+    return OncePerClaim(action, key.saga_id, key.execution, claimed, step)
 
 
-def claims_of(saga: ClosedSaga, decided: int, envelope: Envelope) -> tuple[Claim, ...]:
+def claims_of(saga: ClosedSaga, decided: int, envelope: EnvelopeCodec) -> tuple[OncePerClaim, ...]:
     """Build the claims of the steps that a committed or kept saga leaves in effect. Other sagas hold no claims.
 
     The claims are dated ``decided``, the time of the saga's end in microseconds since 1970.
@@ -44,7 +45,7 @@ def claims_of(saga: ClosedSaga, decided: int, envelope: Envelope) -> tuple[Claim
     if saga.state not in LASTING:
         return ()
 
-    claims: list[Claim] = []
+    claims: list[OncePerClaim] = []
     for step in saga.steps:
         if not step.in_effect:
             continue
@@ -55,35 +56,37 @@ def claims_of(saga: ClosedSaga, decided: int, envelope: Envelope) -> tuple[Claim
     return tuple(claims)
 
 
-def read_claimant(action: str, envelope: Envelope, connection: Connection) -> StepId | None:
+def read_claimant(action: str, envelope: EnvelopeCodec, connection: Connection) -> StepId | None:
     """Return the step that last claimed an action. Raises ``AuditError`` if the claim was tampered with."""
-    row = connection.execute(select(ClaimRow.saga, ClaimRow.execution, ClaimRow.step).filter_by(action=action)).first()
+    row = connection.execute(
+        select(OncePerClaimRow.saga, OncePerClaimRow.execution, OncePerClaimRow.step).filter_by(action=action)
+    ).first()
     if row is None:
         return None
     saga_id, execution, sealed_step = row
     try:
-        step_no = int(envelope.open(sealed_step, _place_of(action, saga_id, execution)))
-    except Undecodable as error:
+        step_no = int(envelope.open(sealed_step, _location_of(action, saga_id, execution)))
+    except UndecodableValue as error:
         raise AuditError(f"the claim of {action} can't be read: {error}") from error
     return StepId(saga_id, execution, step_no)
 
 
-def write_claim(claim: Claim, connection: Connection) -> None:
+def write_claim(claim: OncePerClaim, connection: Connection) -> None:
     """Write a claim in place of its action's earlier one."""
-    connection.execute(delete(ClaimRow).filter_by(action=claim.action))
-    connection.execute(insert(ClaimRow), claim._asdict())
+    connection.execute(delete(OncePerClaimRow).filter_by(action=claim.action))
+    connection.execute(insert(OncePerClaimRow), claim._asdict())
 
 
-def restore_claim(claim: Claim, connection: Connection) -> None:
+def restore_claim(claim: OncePerClaim, connection: Connection) -> None:
     """Write the claim of a saga that has ended, in case the database was restored from a backup that lacks it.
 
     A newer claim is kept: this saga may have been revoked, and the action claimed again, before its record is written.
     """
-    claimed = connection.scalar(select(ClaimRow.claimed).filter_by(action=claim.action))
+    claimed = connection.scalar(select(OncePerClaimRow.claimed).filter_by(action=claim.action))
     if claimed is None or claimed < claim.claimed:
         write_claim(claim, connection)
 
 
-def _place_of(action: str, saga_id: str, execution: str) -> Place:
-    """The place to which a claim's envelope is bound. It names no tenant, because the action's digest includes one."""
-    return Place("", "claim", (action, saga_id, execution))
+def _location_of(action: str, saga_id: str, execution: str) -> StorageLocation:
+    """The location to which a claim's envelope is bound. It has no tenant: the action's digest includes one."""
+    return StorageLocation("", "claim", (action, saga_id, execution))

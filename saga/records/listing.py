@@ -11,13 +11,13 @@ from datetime import UTC, datetime, timedelta
 
 from temporalio.client import Client, WorkflowExecution
 
-from countermand.saga.history.requests import SAGA_STATE, SAGA_USER, if_found, owner_query
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_USER, if_found, owner_query
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import Effect, Frozen, Principal
-from countermand.saga.records.lines import SagaLine, Search, contents_of
+from countermand.saga.model.types import EffectKind, FrozenModel, Principal
+from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of
 from countermand.saga.records.store import records_of
 
 _MAX_RUNNING = 5_000
@@ -25,7 +25,7 @@ _CHART_PERIOD = timedelta(days=30)
 _FAILED_TOOLS_SHOWN = 5
 
 
-class Overview(Frozen):
+class SagaStatistics(FrozenModel):
     """The number of sagas by state; for the last 30 days, also by the hour of their start and the tool that failed."""
 
     states: dict[SagaState, int]
@@ -35,11 +35,11 @@ class Overview(Frozen):
 
 @dataclass(frozen=True)
 class _RunningSaga:
-    """A saga with its newest running workflow, and its recorded line if an earlier workflow has closed it."""
+    """A saga with its newest running workflow, and its recorded list item if an earlier workflow has closed it."""
 
     id: str
     run: WorkflowExecution
-    recorded: SagaLine | None
+    recorded: SagaListItem | None
 
     @property
     def started(self) -> datetime:
@@ -53,40 +53,40 @@ class _RunningSaga:
     def user(self) -> str | None:
         return self.run.typed_search_attributes.get(SAGA_USER)
 
-    def may_match(self, search: Search) -> bool:
+    def may_match(self, search: SagaQuery) -> bool:
         """Apply all filters but the search terms, for which the saga's history may have to be read."""
         if not search.covers(self.started, self.id):
             return False
         return search.state in {None, self.state} and search.user in {None, self.user}
 
 
-async def search_sagas(client: Client, scope: Principal, search: Search) -> list[SagaLine]:
+async def search_sagas(client: Client, scope: Principal, search: SagaQuery) -> list[SagaListItem]:
     """Return a page of a user's sagas, the newest first. If ``scope`` names no user, the page is of its tenant's."""
     running = await _running_sagas(client, scope)
 
     # Each source supplies up to a full page, since the newest sagas may all be in one of them.
-    lines = await _search_running(client, running, search)
-    lines += await records_of(client).search(client, scope, search, without=[saga.id for saga in running])
+    items = await _search_running(client, running, search)
+    items += await records_of(client).search(client, scope, search, without=[saga.id for saga in running])
 
-    lines.sort(key=lambda line: (line.started, line.id), reverse=True)
-    return lines[: search.limit]
+    items.sort(key=lambda item: (item.started, item.id), reverse=True)
+    return items[: search.limit]
 
 
-async def _search_running(client: Client, running: list[_RunningSaga], search: Search) -> list[SagaLine]:
-    """Return the lines of the newest running sagas that match, and read no more histories than a page needs."""
-    lines: list[SagaLine] = []
+async def _search_running(client: Client, running: list[_RunningSaga], search: SagaQuery) -> list[SagaListItem]:
+    """Return the list items of the newest running sagas that match, and read no more histories than a page needs."""
+    items: list[SagaListItem] = []
     for saga in sorted(running, key=lambda saga: (saga.started, saga.id), reverse=True):
         if not saga.may_match(search):
             continue
-        line = saga.recorded or await _line_from_history(client, saga)
-        if line.terms.issuperset(search.terms):
-            lines.append(line.model_copy(update={"state": saga.state}))
-        if len(lines) == search.limit:
+        item = saga.recorded or await _list_item_from_history(client, saga)
+        if item.terms.issuperset(search.terms):
+            items.append(item.model_copy(update={"state": saga.state}))
+        if len(items) == search.limit:
             break
-    return lines
+    return items
 
 
-async def read_overview(client: Client, scope: Principal) -> Overview:
+async def read_overview(client: Client, scope: Principal) -> SagaStatistics:
     """Count the sagas that ``search_sagas`` lists."""
     running = await _running_sagas(client, scope)
     recorded_counts = await records_of(client).counts(scope)
@@ -115,7 +115,7 @@ async def read_overview(client: Client, scope: Principal) -> Overview:
 
     # A counter's unary plus drops the states whose count has fallen to zero.
     hours = {hour: dict(+sagas) for hour, sagas in by_hour.items()}
-    return Overview(states=by_state, hours=hours, failed_tools=by_failed_tool.most_common(_FAILED_TOOLS_SHOWN))
+    return SagaStatistics(states=by_state, hours=hours, failed_tools=by_failed_tool.most_common(_FAILED_TOOLS_SHOWN))
 
 
 async def _running_sagas(client: Client, scope: Principal) -> list[_RunningSaga]:
@@ -127,14 +127,14 @@ async def _running_sagas(client: Client, scope: Principal) -> list[_RunningSaga]
     # A saga may have several workflows, and a reused id several records. In both dicts, the newest is written last.
     runs.sort(key=lambda run: run.start_time)
     newest_runs = {saga_id_of(run.id): run for run in runs}
-    lines = await records_of(client).lines_of(client, scope, list(newest_runs))
-    newest_lines = {line.id: line for line in reversed(lines)}
+    items = await records_of(client).list_items_of(client, scope, list(newest_runs))
+    newest_items = {item.id: item for item in reversed(items)}
 
-    return [_RunningSaga(saga_id, run, newest_lines.get(saga_id)) for saga_id, run in newest_runs.items()]
+    return [_RunningSaga(saga_id, run, newest_items.get(saga_id)) for saga_id, run in newest_runs.items()]
 
 
-async def _line_from_history(client: Client, saga: _RunningSaga) -> SagaLine:
-    """Build the line of a saga that has no record yet. Like a record, the line omits the steps that only read."""
+async def _list_item_from_history(client: Client, saga: _RunningSaga) -> SagaListItem:
+    """Build the list item of a saga that has no record yet. Like a record, it omits the steps that only read."""
     tools = tools_of(client)
     history = await if_found(client.get_workflow_handle(saga.id).fetch_history())
     steps = await recorded_steps(history.events, client.data_converter) if history else []
@@ -142,10 +142,10 @@ async def _line_from_history(client: Client, saga: _RunningSaga) -> SagaLine:
     effects: list[RecordedStep] = []
     for step in steps:
         tool = tools.find(step.tool)
-        if tool is None or tool.effect is not Effect.READ:
+        if tool is None or tool.effect is not EffectKind.READ:
             effects.append(step)
 
-    return SagaLine(
+    return SagaListItem(
         **contents_of(saga.id, saga.state, effects, tools).model_dump(),
         id=saga.id,
         user=saga.user,

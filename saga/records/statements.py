@@ -2,11 +2,11 @@
 
 A saga can close more than once. Say that it commits on Monday, and is revoked on Tuesday. It then has:
 
-- two *closings*, each with the encrypted state in which a workflow left the saga, and each signed by an audit receipt;
-- one *record*, with the latest state in plain text, by which lists are filtered and sorted;
-- its search *terms*, its ``once_per`` *claims*, and a share in the *count* for its hour and state.
+- two versions, each with the encrypted state in which a workflow left the saga, and each signed by an audit receipt;
+- one record, with the latest state in plain text, by which lists are filtered and sorted;
+- its search terms, its ``once_per`` claims, and a share in the count for its hour and state.
 
-A closing's *seal* is its digest. The receipt signs it, and is itself a numbered *leaf* of the audit log.
+The receipt that signs a version's digest is a numbered leaf of the audit log.
 
 Writers run one at a time, so they can read a row and then change it without a race. The queries follow the indexes, so
 that a list reads little more than the rows that it returns.
@@ -21,14 +21,21 @@ from typing import NamedTuple, TypeVarTuple
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
 from sqlalchemy.orm import InstrumentedAttribute, aliased
 
-from countermand.saga.audit.chain import RecordSeal
-from countermand.saga.audit.checks import Indexed, StoredClosing
-from countermand.saga.audit.database import HOUR, ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
+from countermand.saga.audit.chain import SagaRecordDigest
+from countermand.saga.audit.database import (
+    HOUR,
+    OncePerClaimRow,
+    RecordRow,
+    RecordVersionRow,
+    SagaCountRow,
+    SearchTermRow,
+)
+from countermand.saga.audit.receipt_checks import RecordIndexRows, StoredSagaRecord
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
-from countermand.saga.records.claims import Claim, restore_claim
-from countermand.saga.records.lines import Filters, Search
+from countermand.saga.records.claims import OncePerClaim, restore_claim
+from countermand.saga.records.search import SagaFilters, SagaQuery
 
 ColumnsT = TypeVarTuple("ColumnsT")
 
@@ -43,18 +50,18 @@ _FIND_RECORDS = select(RecordRow.saga, RecordRow.execution, RecordRow.id, Record
 _ADD_RECORDS = insert(RecordRow).returning(RecordRow.saga, RecordRow.id, RecordRow.decided, *_COUNTED_BY)
 # In an UPDATE, SQLAlchemy reserves the columns' own names for the parameters of SET.
 _ADD_TO_COUNT = (
-    update(CountRow)
+    update(SagaCountRow)
     .filter_by(
         tenant=bindparam("of_tenant"),
         hour=bindparam("of_hour"),
         state=bindparam("of_state"),
         failed_tool=bindparam("of_failed_tool"),
     )
-    .values(sagas=CountRow.sagas + bindparam("change"))
+    .values(sagas=SagaCountRow.sagas + bindparam("change"))
 )
 
 
-class _Record(NamedTuple):
+class _RecordColumns(NamedTuple):
     """The columns of a ``RecordRow``. Times are in microseconds since 1970."""
 
     id: int
@@ -70,7 +77,7 @@ class _Record(NamedTuple):
 
 
 class _CountKey(NamedTuple):
-    """The primary key of a ``CountRow``."""
+    """The primary key of a ``SagaCountRow``."""
 
     tenant: str
     hour: int
@@ -78,45 +85,47 @@ class _CountKey(NamedTuple):
     failed_tool: str
 
 
-class Closing(NamedTuple):
-    """A closed saga, ready to be written: its search terms, its sealed line and body, and its claims."""
+class SagaRecordWrite(NamedTuple):
+    """A closed saga, ready to be written: its search terms, its encrypted list item and body, and its claims."""
 
     saga: ClosedSaga
     terms: frozenset[str]
     line: bytes
     body: bytes
-    claims: tuple[Claim, ...]
+    claims: tuple[OncePerClaim, ...]
 
     @classmethod
-    def write_all(cls, records: Mapping[int, "Closing"], connection: Connection) -> dict[int, RecordSeal]:
-        """Add closings of different sagas to their records. Returns the seal that the receipt at each leaf must sign.
+    def write_all(cls, records: Mapping[int, "SagaRecordWrite"], connection: Connection) -> dict[int, SagaRecordDigest]:
+        """Add versions of different sagas to their records. Returns the digest that the receipt at each leaf must sign.
 
-        The number of statements does not grow with the number of sagas, except for claims and for later closings.
+        The number of statements does not grow with the number of sagas, except for claims and for later versions.
         """
-        found = _find_records([closing.saga for closing in records.values()], connection)
-        added = _add_records([closing.saga for closing in records.values() if closing.saga.id not in found], connection)
+        found = _find_records([version.saga for version in records.values()], connection)
+        added = _add_records([version.saga for version in records.values() if version.saga.id not in found], connection)
         counts = Counter(record.counted_as for record in added.values())
 
-        stored: list[tuple[StoredClosing, _Record]] = []
+        stored: list[tuple[StoredSagaRecord, _RecordColumns]] = []
         term_rows: list[Mapping[str, object]] = []
-        for leaf, closing in records.items():
-            record = found.get(closing.saga.id) or added[closing.saga.id]
-            new_terms = closing.terms
-            if closing.saga.id in found:
-                new_terms = new_terms.difference(connection.scalars(select(TermRow.term).filter_by(record=record.id)))
+        for leaf, version in records.items():
+            record = found.get(version.saga.id) or added[version.saga.id]
+            new_terms = version.terms
+            if version.saga.id in found:
+                new_terms = new_terms.difference(
+                    connection.scalars(select(SearchTermRow.term).filter_by(record=record.id))
+                )
                 counts[record.counted_as] -= 1
-                counts[_update_record(record, closing.saga, connection).counted_as] += 1
+                counts[_update_record(record, version.saga, connection).counted_as] += 1
             columns = {"record": record.id, "tenant": record.tenant, "started": record.started}
             term_rows += [{**columns, "term": term} for term in new_terms]
-            stored.append((_stored_closing(closing, record, leaf), record))
-            for claim in closing.claims:
+            stored.append((_stored_version(version, record, leaf), record))
+            for claim in version.claims:
                 restore_claim(claim, connection)
 
-        connection.execute(insert(ClosingRow), [_row_of(closing, record) for closing, record in stored])
+        connection.execute(insert(RecordVersionRow), [_row_of(version, record) for version, record in stored])
         if term_rows:
-            connection.execute(insert(TermRow), term_rows)
+            connection.execute(insert(SearchTermRow), term_rows)
         _change_counts(counts, connection)
-        return {closing.leaf: closing.seal for closing, _ in stored}
+        return {version.leaf: version.digest for version, _ in stored}
 
 
 def microseconds(time: datetime) -> int:
@@ -128,14 +137,14 @@ def _execution_of(saga: ClosedSaga) -> str:
     return saga.steps[0].call.execution
 
 
-def _find_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _Record]:
+def _find_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _RecordColumns]:
     """The records of those sagas that have closed before, by their ids."""
     executions = {saga.id: _execution_of(saga) for saga in sagas}
     rows = connection.execute(_FIND_RECORDS, {"sagas": [*executions]})
-    return {row.saga: _Record(*row[2:]) for row in rows if row.execution == executions[row.saga]}
+    return {row.saga: _RecordColumns(*row[2:]) for row in rows if row.execution == executions[row.saga]}
 
 
-def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _Record]:
+def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _RecordColumns]:
     """Create the records of sagas that close for the first time, and return them by their ids."""
     if not sagas:
         return {}
@@ -152,28 +161,30 @@ def _add_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[st
         }
         for saga in sagas
     ]
-    return {row.saga: _Record(*row[1:]) for row in connection.execute(_ADD_RECORDS, rows)}
+    return {row.saga: _RecordColumns(*row[1:]) for row in connection.execute(_ADD_RECORDS, rows)}
 
 
-def _update_record(record: _Record, saga: ClosedSaga, connection: Connection) -> _Record:
+def _update_record(record: _RecordColumns, saga: ClosedSaga, connection: Connection) -> _RecordColumns:
     """Give a record the state in which its saga has closed again, and return it."""
     decided = microseconds(saga.decided)
     if decided < record.decided:
-        # The append of an earlier closing was retried, and arrives after that of a later closing.
+        # The append of an earlier version was retried, and arrives after that of a later version.
         return record
 
-    # A later closing, as by the residuals workflow, may not name the tool that caused the rollback.
+    # A later version, as by the residuals workflow, may not name the tool that caused the rollback.
     failed_tool = saga.failed_tool or record.failed_tool
     statement = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
     connection.execute(statement.filter_by(id=record.id))
     return record._replace(state=saga.state.value, failed_tool=failed_tool, decided=decided)
 
 
-def _stored_closing(closing: Closing, record: _Record, leaf: int) -> StoredClosing:
-    """All that a closing's seal covers, which includes some of its record's columns."""
-    saga = closing.saga
-    indexed = Indexed(terms=tuple(sorted(closing.terms)), claims=tuple(claim.action for claim in closing.claims))
-    return StoredClosing(
+def _stored_version(version: SagaRecordWrite, record: _RecordColumns, leaf: int) -> StoredSagaRecord:
+    """All that a version's digest covers, which includes some of its record's columns."""
+    saga = version.saga
+    indexed = RecordIndexRows(
+        terms=tuple(sorted(version.terms)), claims=tuple(claim.action for claim in version.claims)
+    )
+    return StoredSagaRecord(
         leaf=leaf,
         saga=saga.id,
         execution=_execution_of(saga),
@@ -185,12 +196,12 @@ def _stored_closing(closing: Closing, record: _Record, leaf: int) -> StoredClosi
         # Without it, the signed digest would let anyone test guesses about a record that was erased.
         nonce=secrets.token_bytes(32),
         indexed=indexed.model_dump_json(),
-        line=closing.line,
-        body=closing.body,
+        line=version.line,
+        body=version.body,
     )
 
 
-def _row_of(stored: StoredClosing, record: _Record) -> dict[str, object]:
+def _row_of(stored: StoredSagaRecord, record: _RecordColumns) -> dict[str, object]:
     return {
         "record": record.id,
         "leaf": stored.leaf,
@@ -204,20 +215,20 @@ def _row_of(stored: StoredClosing, record: _Record) -> dict[str, object]:
 
 
 def remove(records: Collection[int], connection: Connection) -> None:
-    """Delete records with their closings, terms and claims, and subtract them from the counts."""
+    """Delete records with their versions, terms and claims, and subtract them from the counts."""
     is_removed = RecordRow.id.in_(records)
 
     counted_rows = select(RecordRow.id, RecordRow.decided, *_COUNTED_BY).where(is_removed)
-    removed = Counter(_Record(*row).counted_as for row in connection.execute(counted_rows))
+    removed = Counter(_RecordColumns(*row).counted_as for row in connection.execute(counted_rows))
     _change_counts({key: -sagas for key, sagas in removed.items()}, connection)
 
     # A claim is written before its saga has a record, so it refers to the saga and not to the record's id.
     executions = select(RecordRow.saga, RecordRow.execution).where(is_removed)
     for saga, execution in connection.execute(executions).all():
-        connection.execute(delete(ClaimRow).filter_by(saga=saga, execution=execution))
+        connection.execute(delete(OncePerClaimRow).filter_by(saga=saga, execution=execution))
 
-    connection.execute(delete(TermRow).where(TermRow.record.in_(records)))
-    connection.execute(delete(ClosingRow).where(ClosingRow.record.in_(records)))
+    connection.execute(delete(SearchTermRow).where(SearchTermRow.record.in_(records)))
+    connection.execute(delete(RecordVersionRow).where(RecordVersionRow.record.in_(records)))
     connection.execute(delete(RecordRow).where(is_removed))
 
 
@@ -231,10 +242,10 @@ def _change_counts(changes: Mapping[_CountKey, int], connection: Connection) -> 
         updated = connection.execute(_ADD_TO_COUNT, {**parameters, "change": change})
 
         if updated.rowcount == 0:
-            connection.execute(insert(CountRow).values(**group, sagas=change))
+            connection.execute(insert(SagaCountRow).values(**group, sagas=change))
         elif change < 0:
             # This deletes the group's row only if its last record is gone.
-            connection.execute(delete(CountRow).filter_by(**group, sagas=0))
+            connection.execute(delete(SagaCountRow).filter_by(**group, sagas=0))
 
 
 def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
@@ -245,7 +256,7 @@ def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
     return conditions
 
 
-def matching(scope: Principal, search: Search, without: Collection[str]) -> Select[int]:
+def matching(scope: Principal, search: SagaQuery, without: Collection[str]) -> Select[int]:
     """Build the query for one page of record ids, the newest first. It skips the sagas named in ``without``."""
     query = select(RecordRow.id).where(RecordRow.saga.not_in(without))
     # Most sagas commit, so any other state narrows the search a lot.
@@ -260,7 +271,7 @@ def matching(scope: Principal, search: Search, without: Collection[str]) -> Sele
     return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
 
 
-def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
+def lasting(scope: Principal, filters: SagaFilters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
     """Build the query for committed and kept sagas, the most recently ended first.
 
     Args:
@@ -283,15 +294,15 @@ def lasting(scope: Principal, filters: Filters, before: tuple[int, str], *, sinc
 def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Select[str, str]:
     """Build the query for the sagas that have one of these search terms and were not undone, each with its term."""
     return (
-        select(RecordRow.saga, TermRow.term)
-        .join(TermRow, TermRow.record == RecordRow.id)
-        .where(TermRow.term.in_(terms), TermRow.tenant == tenant)
+        select(RecordRow.saga, SearchTermRow.term)
+        .join(SearchTermRow, SearchTermRow.record == RecordRow.id)
+        .where(SearchTermRow.term.in_(terms), SearchTermRow.tenant == tenant)
         .where(RecordRow.state != SagaState.COMPENSATED, RecordRow.decided >= since)
     )
 
 
 def _filtered(
-    query: Select[*ColumnsT], scope: Principal, filters: Filters, *, is_rare_state: bool
+    query: Select[*ColumnsT], scope: Principal, filters: SagaFilters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
     """Add the filters to a query, in such a way that the database starts from the most selective index.
 
@@ -308,12 +319,12 @@ def _filtered(
     has_selective_column = bool(scope.user or filters.user or is_rare_state)
     if has_rare_term or (terms and not has_selective_column):
         most_selective = terms.pop(0)
-        query = query.join(TermRow, TermRow.record == RecordRow.id)
-        query = query.where(TermRow.term == most_selective, TermRow.tenant == scope.tenant)
-        started = TermRow.started
+        query = query.join(SearchTermRow, SearchTermRow.record == RecordRow.id)
+        query = query.where(SearchTermRow.term == most_selective, SearchTermRow.tenant == scope.tenant)
+        started = SearchTermRow.started
 
     for term in terms:
-        other = aliased(TermRow)
+        other = aliased(SearchTermRow)
         query = query.where(exists().where(other.record == RecordRow.id, other.term == term))
     if filters.user:
         query = query.where(RecordRow.account == filters.user)
@@ -327,7 +338,7 @@ def _filtered(
 def counted(scope: Principal) -> Select[int, str, str, int]:
     """Build the query for the number of records by start hour, state and failed tool."""
     if scope.user is None:
-        precomputed = select(CountRow.hour, CountRow.state, CountRow.failed_tool, CountRow.sagas)
+        precomputed = select(SagaCountRow.hour, SagaCountRow.state, SagaCountRow.failed_tool, SagaCountRow.sagas)
         return precomputed.filter_by(tenant=scope.tenant)
 
     # Counts are precomputed only for whole tenants.

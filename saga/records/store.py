@@ -2,12 +2,13 @@
 
 Temporal deletes a history some days after its workflow has closed, but an operator may need to revoke the saga months
 later. So a saga that closes is copied to SQL, with all that its undos need. ``AuditWriter`` writes that record, in the
-transaction that appends the saga's audit entries, and ``Records`` reads it. ``statements.py`` describes the rows.
+transaction that appends the saga's audit entries, and ``SagaRecordStore`` reads it. ``statements.py`` describes the
+rows.
 
-Undos act on what a record says. So ``Records.find`` first checks the record against its signed audit receipts.
+Undos act on what a record says. So ``SagaRecordStore.find`` first checks the record against its signed audit receipts.
 
-A *closing* is what one of a saga's workflows has written to the record: a *line* for lists, and a *body* for undos. A
-saga id may be used again, and each use is an *execution* with a record of its own.
+Each workflow that closes a saga adds a version to its record: a list item, and a body for undos. A saga id may be
+reused, and each execution has its own record.
 """
 
 import asyncio
@@ -23,32 +24,32 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
-from countermand.saga.audit.chain import Receipt
-from countermand.saga.audit.checks import StoredClosing, closings_of, record_fault
-from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow
-from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaEntries
+from countermand.saga.audit.chain import AuditReceipt
+from countermand.saga.audit.database import ReceiptRow, RecordRow, RecordVersionRow
+from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaAuditEntries
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.audit.watermarks import Watermarks
-from countermand.saga.history.runs import ClosedSaga, ClosedSagas, closed_sagas_of, read_left_out
+from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault, versions_of
+from countermand.saga.audit.watermarks import WatermarkStore
+from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of, load_payloads
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.ids import SWARM_QUEUE, StepId
-from countermand.saga.model.keys import saga_digest
+from countermand.saga.model.idempotency_keys import saga_digest
+from countermand.saga.model.ids import BATCH_QUEUE, StepId
 from countermand.saga.model.reports import LASTING, SagaState
-from countermand.saga.model.retries import APPEND
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
 from countermand.saga.records import claims, statements
-from countermand.saga.records.lines import Filters, SagaLine, Search, contents_of, term
-from countermand.saga.records.sealing import envelope_of, place_of, seal, unseal
-from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
+from countermand.saga.records.encryption import envelope_of, location_of, seal, unseal
+from countermand.saga.records.search import SagaFilters, SagaListItem, SagaQuery, contents_of, term
+from countermand.saga.records.statements import EPOCH, SagaRecordWrite, microseconds, owned_by
 from countermand.saga.storage.database import reading, truncate_journal, writing
 
 ColumnsT = TypeVarTuple("ColumnsT")
 
 _BODY = "record of a saga"
-_LINE = "summary of a saga"
+_LIST_ITEM = "summary of a saga"
 
 _READ_AT_ONCE = 10_000
 _TERMS_PER_QUERY = 2_000
@@ -58,7 +59,7 @@ _DELETED_AT_ONCE = 200
 
 _EXPIRED_PER_SWEEP = 25 * _DELETED_AT_ONCE
 
-_FROM_FIRST_CLOSING = (
+_FROM_FIRST_VERSION = (
     "started",
     "task_queue",
     "options",
@@ -72,7 +73,7 @@ _FROM_FIRST_CLOSING = (
 """The fields that describe a saga's original run. A later workflow, such as a revocation, must not replace them."""
 
 
-class Count(NamedTuple):
+class SagaCount(NamedTuple):
     """The number of sagas with the same start hour, state and failed tool."""
 
     hour: datetime
@@ -89,7 +90,7 @@ class EndedSaga(NamedTuple):
     ended: datetime
 
 
-class Records(ClosedSagas):
+class SagaRecordStore(ClosedSagaStore):
     """The store of closed sagas, in the audit log's database. Methods raise ``AuditError`` if that is unavailable.
 
     Args:
@@ -104,7 +105,7 @@ class Records(ClosedSagas):
         database: Callable[[], Engine | None],
         keys: Callable[[], Keyring],
         retention: timedelta,
-        watermarks: Watermarks | None = None,
+        watermarks: WatermarkStore | None = None,
     ) -> None:
         self._keys = keys
         self._database = database
@@ -113,12 +114,12 @@ class Records(ClosedSagas):
 
     @override
     async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
-        stored = await asyncio.to_thread(self._verified_closings, saga_id, execution)
-        closings: list[ClosedSaga] = []
-        for closing in stored:
-            place = place_of(_BODY, closing.tenant, closing.account, closing.saga, closing.execution)
-            closings.append(await unseal(client, closing.body, place, ClosedSaga))
-        return _merge(closings) if closings else None
+        stored = await asyncio.to_thread(self._verified_versions, saga_id, execution)
+        versions: list[ClosedSaga] = []
+        for version in stored:
+            location = location_of(_BODY, version.tenant, version.account, version.saga, version.execution)
+            versions.append(await unseal(client, version.body, location, ClosedSaga))
+        return _merge(versions) if versions else None
 
     @override
     async def ids_with_execution(self, execution: str) -> set[str]:
@@ -144,7 +145,7 @@ class Records(ClosedSagas):
         if not rows:
             return None
 
-        closed = Receipt.model_validate_json(rows[0].body).time
+        closed = AuditReceipt.model_validate_json(rows[0].body).time
         if microseconds(closed) >= self._expiry_cutoff():
             return f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and has no record: it had no effect, or was erased"
         return (
@@ -162,7 +163,7 @@ class Records(ClosedSagas):
         return await asyncio.to_thread(self._database) is not None
 
     async def check_current(self) -> None:
-        """Raise ``LogBehind`` if the database has lost writes, as after a restore from a backup."""
+        """Raise ``AuditLogRewound`` if the database has lost writes, as after a restore from a backup."""
 
         def check() -> None:
             if (engine := self._database()) is not None:
@@ -199,13 +200,13 @@ class Records(ClosedSagas):
         return await asyncio.to_thread(swap)
 
     async def search(
-        self, client: Client, scope: Principal, search: Search, without: Collection[str] = ()
-    ) -> list[SagaLine]:
+        self, client: Client, scope: Principal, search: SagaQuery, without: Collection[str] = ()
+    ) -> list[SagaListItem]:
         """Return a page of a user's or a tenant's sagas. The saga ids in ``without`` are skipped."""
-        return await self._lines(client, statements.matching(scope, search, without))
+        return await self._list_items(client, statements.matching(scope, search, without))
 
     async def lasting(
-        self, scope: Principal, filters: Filters, ended: datetime, saga_id: str, *, limit: int
+        self, scope: Principal, filters: SagaFilters, ended: datetime, saga_id: str, *, limit: int
     ) -> list[EndedSaga]:
         """Return a page of committed and kept sagas, the most recently ended first.
 
@@ -216,8 +217,8 @@ class Records(ClosedSagas):
         rows = await self._rows(query.limit(limit))
         return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
 
-    async def lines_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaLine]:
-        """Return the lines of the sagas with these ids that belong to ``scope``, the newest first."""
+    async def list_items_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaListItem]:
+        """Return the list items of the sagas with these ids that belong to ``scope``, the newest first."""
         if not saga_ids:
             return []
 
@@ -227,7 +228,7 @@ class Records(ClosedSagas):
         owned = [record for record, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
         if not owned:
             return []
-        return await self._lines(client, owned)
+        return await self._list_items(client, owned)
 
     async def states_in_batch(self, batch_id: str) -> dict[str, SagaState]:
         """Return the state of each saga of a batch, by its id. Use ``find`` to verify a state before acting on it."""
@@ -251,11 +252,11 @@ class Records(ClosedSagas):
             found |= {saga_id: by_term[matched] for saga_id, matched in rows}
         return found
 
-    async def counts(self, scope: Principal) -> list[Count]:
+    async def counts(self, scope: Principal) -> list[SagaCount]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
         rows = await self._rows(statements.counted(scope))
         return [
-            Count(EPOCH + timedelta(hours=hour), SagaState(state), tool, sagas) for hour, state, tool, sagas in rows
+            SagaCount(EPOCH + timedelta(hours=hour), SagaState(state), tool, sagas) for hour, state, tool, sagas in rows
         ]
 
     async def ids_of(self, owner: Principal) -> set[str]:
@@ -277,7 +278,7 @@ class Records(ClosedSagas):
 
     @contextmanager
     def _reading_current(self, engine: Engine) -> Generator[Connection]:
-        """Begin a read transaction, and raise ``LogBehind`` if the database has lost writes.
+        """Begin a read transaction, and raise ``AuditLogRewound`` if the database has lost writes.
 
         Callers conclude from a missing claim or record that nothing happened, which is wrong after a restore.
         """
@@ -286,50 +287,50 @@ class Records(ClosedSagas):
                 self._watermarks.check(connection)
             yield connection
 
-    def _verified_closings(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
-        """Return the closings of one execution of a saga; by default, of the newest execution that has not expired.
+    def _verified_versions(self, saga_id: str, execution: str | None) -> list[StoredSagaRecord]:
+        """Return the versions of one execution of a saga; by default, of the newest execution that has not expired.
 
         The records of all its executions are verified, because a changed row could otherwise steer that choice.
         """
         if (engine := self._database()) is None:
             return []
 
-        chosen: list[StoredClosing] = []
+        chosen: list[StoredSagaRecord] = []
         with self._reading_current(engine) as connection:
             oldest_first = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
             for record in connection.scalars(oldest_first).all():
-                closings = closings_of(connection, record)
-                if fault := record_fault(connection, record, closings, self._keys()):
+                versions = versions_of(connection, record)
+                if fault := record_fault(connection, record, versions, self._keys()):
                     raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
 
-                latest = closings[-1]
+                latest = versions[-1]
                 if execution:
                     if latest.execution == execution:
-                        chosen = closings
+                        chosen = versions
                 elif latest.decided >= self._expiry_cutoff():
-                    chosen = closings
+                    chosen = versions
         return chosen
 
-    async def _lines(self, client: Client, records: Select[int] | list[int]) -> list[SagaLine]:
-        """Return one line for each record, the newest first. ``records`` is their ids, or a query for the ids.
+    async def _list_items(self, client: Client, records: Select[int] | list[int]) -> list[SagaListItem]:
+        """Return one list item for each record, the newest first. ``records`` is their ids, or a query for the ids.
 
-        A saga that closed several times has the text of its first closing, and the state and cause of its last.
+        A saga that closed several times has the text of its first version, and the state and cause of its last.
         """
-        place_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
+        location_columns = (RecordRow.tenant, RecordRow.account, RecordRow.saga, RecordRow.execution)
         rows = await self._rows(
-            select(RecordRow.id, RecordRow.started, ClosingRow.line, *place_columns)
-            .join(ClosingRow, ClosingRow.record == RecordRow.id)
+            select(RecordRow.id, RecordRow.started, RecordVersionRow.line, *location_columns)
+            .join(RecordVersionRow, RecordVersionRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
-            .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.leaf)
+            .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), RecordVersionRow.decided, RecordVersionRow.leaf)
         )
 
-        lines: dict[int, SagaLine] = {}
+        items: dict[int, SagaListItem] = {}
         for record, started, sealed, tenant, account, saga, execution in rows:
-            line = await unseal(client, sealed, place_of(_LINE, tenant, account, saga, execution), SagaLine)
-            first_line = lines.get(record, line)
-            latest = {"state": line.state, "cause": line.cause, "started": EPOCH + timedelta(microseconds=started)}
-            lines[record] = first_line.model_copy(update=latest)
-        return list(lines.values())
+            item = await unseal(client, sealed, location_of(_LIST_ITEM, tenant, account, saga, execution), SagaListItem)
+            first_item = items.get(record, item)
+            latest = {"state": item.state, "cause": item.cause, "started": EPOCH + timedelta(microseconds=started)}
+            items[record] = first_item.model_copy(update=latest)
+        return list(items.values())
 
     async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
         """Run a query in a thread. A database that does not exist yet has no rows."""
@@ -359,34 +360,34 @@ class Records(ClosedSagas):
         return microseconds(datetime.now(UTC) - self._retention)
 
 
-def _merge(closings: Sequence[ClosedSaga]) -> ClosedSaga:
-    """Combine a saga's closings, given oldest first, into its present state."""
-    # A later workflow may have taken over only some of the steps. So each step comes from the last closing that has it.
+def _merge(versions: Sequence[ClosedSaga]) -> ClosedSaga:
+    """Combine a saga's versions, given oldest first, into its present state."""
+    # A later workflow may have taken over only some of the steps. So each step comes from the last version that has it.
     steps: dict[tuple[int, str], RecordedStep] = {}
-    for closing in closings:
-        for step in closing.steps:
+    for version in versions:
+        for step in version.steps:
             steps[step.no, step.tool] = step
     ordered_steps = tuple(steps[key] for key in sorted(steps))
 
-    original = {field: getattr(closings[0], field) for field in _FROM_FIRST_CLOSING}
-    return closings[-1].model_copy(update={**original, "steps": ordered_steps})
+    original = {field: getattr(versions[0], field) for field in _FROM_FIRST_VERSION}
+    return versions[-1].model_copy(update={**original, "steps": ordered_steps})
 
 
-def records_of(client: Client) -> Records:
+def records_of(client: Client) -> SagaRecordStore:
     """Return a client's store of closed sagas, or an empty store if it has no audit log."""
     records = closed_sagas_of(client)
-    if isinstance(records, Records):
+    if isinstance(records, SagaRecordStore):
         return records
-    return Records(database=lambda: None, keys=Keyring, retention=timedelta())
+    return SagaRecordStore(database=lambda: None, keys=Keyring, retention=timedelta())
 
 
-async def prepare(client: Client, saga: ClosedSaga) -> Closing:
-    """Build a closed saga's ``Closing``: its search terms, and its line, body and claims in envelopes."""
+async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
+    """Build a closed saga's ``SagaRecordWrite``: its search terms, and its list item, body and claims in envelopes."""
     # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
-    queue = saga.task_queue.removesuffix(SWARM_QUEUE)
+    queue = saga.task_queue.removesuffix(BATCH_QUEUE)
     labels = {"thread": saga.thread, "build": saga.build, "queue": queue, "request": saga.request}
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
-    line = SagaLine(
+    item = SagaListItem(
         **contents.model_dump(),
         id=saga.id,
         user=saga.principal.user,
@@ -394,12 +395,12 @@ async def prepare(client: Client, saga: ClosedSaga) -> Closing:
         cause=saga.cause,
         started=saga.started,
     )
-    place_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
-    return Closing(
+    location_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
+    return SagaRecordWrite(
         saga,
         contents.terms,
-        line=await seal(client, line, place_of(_LINE, *place_columns)),
-        body=await seal(client, saga, place_of(_BODY, *place_columns)),
+        line=await seal(client, item, location_of(_LIST_ITEM, *location_columns)),
+        body=await seal(client, saga, location_of(_BODY, *location_columns)),
         claims=claims.claims_of(saga, microseconds(saga.decided), envelope_of(client)),
     )
 
@@ -424,7 +425,7 @@ class AuditWriter(Interceptor):
         input.unsafe_extern_functions[HAS_LOG] = lambda: True
 
     @activity.defn(name=APPEND)
-    async def append(self, entries: SagaEntries, closed: ClosedSaga | None) -> Receipt:
+    async def append(self, entries: SagaAuditEntries, closed: ClosedSaga | None) -> AuditReceipt:
         """Append the entries. Repeating the call returns the receipt of the first."""
         if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
             # Otherwise anyone who can write to Temporal could pass off a truncated log as a restore, without the key.
@@ -435,21 +436,21 @@ class AuditWriter(Interceptor):
 
 
 async def append_closed(
-    client: Client, log: AuditLog, entries: SagaEntries, closed: ClosedSaga | None, *, task_queue: str, build: str
-) -> Receipt:
+    client: Client, log: AuditLog, entries: SagaAuditEntries, closed: ClosedSaga | None, *, task_queue: str, build: str
+) -> AuditReceipt:
     """Append a saga's entries to the audit log, and write its record in the same transaction.
 
-    ``closed`` is None if the saga gets no record. ``task_queue`` and ``build`` say where the closing workflow ran.
+    ``closed`` is None if the saga gets no record. ``task_queue`` and ``build`` say where its workflow ran.
     """
-    closing = None
+    version = None
     if closed is not None:
         steps = [await _with_full_payloads(client, step) for step in closed.steps]
-        # Revocations select committed and kept sagas by the build that made their calls. Any other closing may come
+        # Revocations select committed and kept sagas by the build that made their calls. Any other version may come
         # from a later workflow, on another build.
         build_of_calls = build if closed.state in LASTING else ""
         closed = closed.model_copy(update={"steps": tuple(steps), "task_queue": task_queue, "build": build_of_calls})
-        closing = await prepare(client, closed)
-    return await asyncio.wrap_future(log.submit(entries.saga_id, entries.entries, closing))
+        version = await prepare(client, closed)
+    return await asyncio.wrap_future(log.submit(entries.saga_id, entries.entries, version))
 
 
 async def _with_full_payloads(client: Client, step: RecordedStep) -> RecordedStep:
@@ -460,7 +461,7 @@ async def _with_full_payloads(client: Client, step: RecordedStep) -> RecordedSte
     if step.left_out is None:
         return step
     try:
-        payloads = await read_left_out(client, step.call, step.tool, step.left_out)
+        payloads = await load_payloads(client, step.call, step.tool, step.left_out)
     except ApplicationError:
         # The payloads are lost. The log must still get its entries, and an undo of this step will report the loss.
         return step

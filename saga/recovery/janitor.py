@@ -33,21 +33,21 @@ from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.execution.journal import slim
-from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import SAGA_STATE, if_found, quoted
-from countermand.saga.history.restored import was_held, was_stopped
+from countermand.saga.execution.size_limits import slim
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.restore_markers import was_held, was_stopped
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options, read_execution
+from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
+from countermand.saga.model.default_timeouts import APPEND, HEARTBEAT_TIMEOUT, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED, SagaState
-from countermand.saga.model.retries import APPEND, HEARTBEAT_TIMEOUT, RETRY_ACTIVITY, Retry
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import Frozen, SagaOptions
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import CUT_OFF
+from countermand.saga.model.types import FrozenModel, SagaOptions
+from countermand.saga.recovery.residuals_client import CUT_OFF
 from countermand.saga.recovery.stuck import read_backlog, stuck_workflows
-from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSagaInput, start_undo
 
 _logger = logging.getLogger("countermand")
 
@@ -79,7 +79,7 @@ JANITOR = "janitor"
 # Sweep: find the sagas whose workflow closed before they ended, and recover each.
 
 
-class SweepInput(Frozen):
+class SweepInput(FrozenModel):
     """Which closed workflows to look at: those that closed after ``since``, or all; of one saga, or of every saga."""
 
     since: datetime | None = None
@@ -87,7 +87,7 @@ class SweepInput(Frozen):
     options: SagaOptions = SagaOptions()
 
 
-class Sweep(Frozen):
+class SweepResult(FrozenModel):
     """The result of a sweep."""
 
     began: datetime
@@ -100,22 +100,22 @@ class Sweep(Frozen):
     )
 
 
-async def sweep(client: Client, look: SweepInput) -> Sweep:
+async def sweep(client: Client, request: SweepInput) -> SweepResult:
     """Recover every saga whose workflow closed before it ended. Safe to run concurrently with another sweep.
 
     An error with one saga does not stop the others: it is in ``problems``, and the next sweep tries again.
     """
     began = datetime.now(UTC)
-    candidates = await _closed_runs_by_saga(client, look)
+    candidates = await _closed_runs_by_saga(client, request)
 
     recovered: list[str] = []
     problems: list[str] = []
     for saga_id in sorted(candidates):
         try:
-            if await recover(client, saga_id, look.options):
+            if await recover(client, saga_id, request.options):
                 recovered.append(saga_id)
             for run in candidates[saga_id]:
-                if await recover_superseded(client, run, look.options):
+                if await recover_superseded(client, run, request.options):
                     recovered.append(saga_id)
                 # A saga that had ended may have been cut off before its entries reached the audit log. A saga that was
                 # still open gets its entries from its recovery.
@@ -125,9 +125,9 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")
 
-    # Only a full sweep, which has no ``since``, examines every running workflow.
-    stuck = await stuck_workflows(client, everything=look.since is None)
-    return Sweep(
+    # Only a full sweep, which has no ``since``, also examines long-lived workflows such as sessions.
+    stuck = await stuck_workflows(client, everything=request.since is None)
+    return SweepResult(
         began=began,
         examined=len(candidates),
         recovered=tuple(recovered),
@@ -136,13 +136,13 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     )
 
 
-async def _closed_runs_by_saga(client: Client, look: SweepInput) -> dict[str, list[WorkflowExecution]]:
+async def _closed_runs_by_saga(client: Client, request: SweepInput) -> dict[str, list[WorkflowExecution]]:
     """List the closed workflow runs whose saga may not have ended, by the saga's id."""
     query = LEFT_UNFINISHED
-    if look.since is not None:
-        query += f" AND CloseTime >= '{look.since.isoformat()}'"
-    if look.saga_id is not None:
-        workflow_ids = ", ".join(map(quoted, workflow_ids_of(look.saga_id)))
+    if request.since is not None:
+        query += f" AND CloseTime >= '{request.since.isoformat()}'"
+    if request.saga_id is not None:
+        workflow_ids = ", ".join(map(quoted, workflow_ids_of(request.saga_id)))
         query += f" AND WorkflowId IN ({workflow_ids})"
 
     runs: dict[str, list[WorkflowExecution]] = {}
@@ -152,10 +152,10 @@ async def _closed_runs_by_saga(client: Client, look: SweepInput) -> dict[str, li
 
 
 @activity.defn(name="sweep")
-async def sweep_activity(look: SweepInput) -> Sweep:
+async def sweep_activity(request: SweepInput) -> SweepResult:
     """``sweep`` as an activity of the janitor's workflow."""
     async with heartbeats():
-        swept = await sweep(activity.client(), look)
+        swept = await sweep(activity.client(), request)
         await _delete_expired_records(activity.client())
     await _publish_gauges(activity.client(), swept)
     for alert in (*swept.problems, *swept.stuck):
@@ -163,7 +163,7 @@ async def sweep_activity(look: SweepInput) -> Sweep:
     return swept
 
 
-async def _publish_gauges(client: Client, swept: Sweep) -> None:
+async def _publish_gauges(client: Client, swept: SweepResult) -> None:
     """Publish the sweep's and the backlog's gauges. Across workers, only those of the newest sweep are current."""
     meter = activity.metric_meter()
     began = int(swept.began.timestamp())
@@ -194,13 +194,13 @@ class Janitor:
     """One sweep; the schedule passes the previous run's result to each run."""
 
     @workflow.run
-    async def run(self, options: SagaOptions) -> Sweep:
+    async def run(self, options: SagaOptions) -> SweepResult:
         """Sweep the sagas that closed since the last sweep, or all of them."""
         last = None
         # If the last result needs a payload key that was removed, this sweep looks at all sagas.
         with suppress(CountermandError):
             if workflow.has_last_completion_result():
-                last = workflow.get_last_completion_result(Sweep)
+                last = workflow.get_last_completion_result(SweepResult)
         number = last.number + 1 if last else 1
 
         since = None
@@ -219,7 +219,7 @@ class Janitor:
 # The janitor's schedule, which sweeps every few seconds, and its health.
 
 
-class JanitorHealth(Frozen):
+class JanitorHealth(FrozenModel):
     """When the janitor last swept, and what is wrong with it; ``problem`` is empty if nothing is."""
 
     last_sweep: datetime | None = None
@@ -294,12 +294,12 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
     execution = await read_execution(client, run.id, run.run_id)
     if not await _is_superseded(client, run, execution):
         return False
-    # After a restore, only a person may start an undo.
+    # After a restore, only an operator may start an undo.
     if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
         return False
 
     steps = await all_steps(client, run.id, execution)
-    if all(Step.of(step, tools_of(client)).leaves_no_effect for step in steps):
+    if all(SagaStep.of(step, tools_of(client)).leaves_no_effect for step in steps):
         return False
     saga_id = f"{run.id}:{execution}"
     if await was_held(client, saga_id):
@@ -310,7 +310,7 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
     start = UndoSagaInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {closed_as}, and its id was used again",
-        why=Lost(closed_as=closed_as, found=state),
+        why=RecoveryTrigger(closed_as=closed_as, found=state),
         # ``slim`` drops large arguments and results, which the undos then read from the histories.
         steps=slim(steps),
         options=await inherited_options(client, run.id, options),
@@ -346,7 +346,7 @@ async def resume_append(client: Client, run: WorkflowExecution) -> None:
         with suppress(WorkflowAlreadyStartedError):
             await client.start_workflow(
                 RETRY_ACTIVITY,
-                Retry(activity=APPEND, args=tuple(arguments)),
+                RetryActivityInput(activity=APPEND, args=tuple(arguments)),
                 id=f"{AUDIT}{run.id}",
                 task_queue=run.task_queue,
                 id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,

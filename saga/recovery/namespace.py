@@ -7,7 +7,7 @@ from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, ListSe
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client
 
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 
 RETENTION_AT_LEAST = timedelta(days=7)
 """The history is the ledger that recovery reads: retention bounds how late a terminated saga can be recovered."""

@@ -1,6 +1,6 @@
 """Reconcile: compare what is in effect at the providers with what the sagas recorded.
 
-A saga knows only what its providers answered at the time. Say a refund was reported as done, and failed days later: the
+A saga knows only what its providers returned at the time. Say a refund was reported as done, and failed days later: the
 saga reads ``compensated``, but the charge is in effect. Tools can list their provider's effects, each with its
 idempotency key, and a key leads to its step. ``reconcile`` looks up each effect's step and each step's effect,
 and reports this charge as a ``late_failure``. ``repair`` then hands the step to an operator, as a residual.
@@ -17,25 +17,25 @@ from typing import NamedTuple
 from pydantic import Field, ValidationError
 from temporalio.client import Client
 
-from countermand.saga.execution.residuals import ResidualsInput
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.execution.residuals_workflow import ResidualsInput
 from countermand.saga.history.runs import closed_sagas_of, read_execution, why_gone
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.keys import ParsedKey, parse_call_key, saga_digest
-from countermand.saga.model.options import EffectStatus, ListedEffect
+from countermand.saga.model.idempotency_keys import ParsedKey, parse_call_key, saga_digest
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import LASTING, UNFINISHED, Cause, CauseKind, Compensation, SagaState
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.tool_options import EffectStatus, ListedEffect
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, SagaOptions, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, SagaOptions, StepContext
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import hold
-from countermand.saga.recovery.sagas import RecordedSaga, list_saga_ids, read_recorded_saga
+from countermand.saga.recovery.residuals_client import hold
+from countermand.saga.recovery.saga_reader import RecordedSaga, list_saga_ids, read_recorded_saga
+from countermand.saga.recovery.terminated_saga import recover
 
 
-class FindingKind(StrEnum):
+class DiscrepancyKind(StrEnum):
     """How provider and saga disagree.
 
     ``ORPHAN``: an effect that no saga keeps. ``MISSING``: a committed saga keeps an effect that the provider does not
@@ -50,10 +50,10 @@ class FindingKind(StrEnum):
     DUPLICATE = "duplicate"
 
 
-class Finding(Frozen):
+class Discrepancy(FrozenModel):
     """One disagreement."""
 
-    kind: FindingKind
+    kind: DiscrepancyKind
     tool: str
     key: str
     saga_id: str | None = Field(description="None for another system's key; 'unknown-<digest>' for a lost saga.")
@@ -65,12 +65,12 @@ class Finding(Frozen):
     detail: str
 
 
-class _Problem(NamedTuple):
-    kind: FindingKind
+class _DiscrepancyDetail(NamedTuple):
+    kind: DiscrepancyKind
     detail: str
 
 
-class Reconciliation(Frozen):
+class ReconciliationReport(FrozenModel):
     """How much was compared, and every disagreement."""
 
     began: datetime
@@ -79,10 +79,10 @@ class Reconciliation(Frozen):
     expired: int = Field(default=0, description="Effects that were not compared: their saga's record is gone.")
     unlisted: tuple[str, ...] = Field(default=(), description="Tools that were not compared: they list no effects.")
     foreign: tuple[str, ...] = Field(default=(), description="Task queues of other applications: not compared.")
-    findings: tuple[Finding, ...]
+    findings: tuple[Discrepancy, ...]
 
 
-async def reconcile(client: Client, own_queues: Collection[str] = ()) -> Reconciliation:
+async def reconcile(client: Client, own_queues: Collection[str] = ()) -> ReconciliationReport:
     """Compare all effects with all sagas; read-only. Sagas under way are skipped: a later comparison covers them.
 
     Effects are listed before sagas are read, so that the saga of every listed effect is found.
@@ -97,7 +97,7 @@ async def reconcile(client: Client, own_queues: Collection[str] = ()) -> Reconci
     return await _compare(client, list(tools_of(client).values()), own_queues)
 
 
-async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Collection[str]) -> Reconciliation:
+async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Collection[str]) -> ReconciliationReport:
     """Compare the effects that the ``known`` tools list with the sagas. See ``reconcile``."""
     began = datetime.now(UTC)
     tools = tools_of(client)
@@ -126,7 +126,7 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
         # These tools of an application were found only through its sagas. Start over, to list effects first.
         return await _compare(client, [*known, *more], own_queues)
 
-    findings: list[Finding] = []
+    findings: list[Discrepancy] = []
     for (tool_name, key), (first, *further) in effects.items():
         tool = tools.named(tool_name)
         saga_id = saga_by_key.get(key)
@@ -134,17 +134,19 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
         if problem := _check_effect(tool, first, saga, began):
             findings.append(_finding(problem, tool, first, saga_id))
         if saga is None or not saga.running:
-            duplicate = _Problem(FindingKind.DUPLICATE, f"the provider also lists {first.id} with this key")
+            duplicate = _DiscrepancyDetail(
+                DiscrepancyKind.DUPLICATE, f"the provider also lists {first.id} with this key"
+            )
             findings += [_finding(duplicate, tool, effect, saga_id) for effect in further]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing_tools, effects.keys(), began)
 
-    return Reconciliation(
+    return ReconciliationReport(
         began=began,
         effects=len(effects),
         sagas=len(sagas),
         expired=sum(saga_by_key.get(key) in expired_ids for _, key in listed),
-        unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
+        unlisted=tuple(tool.name for tool in unlisted if tool.effect is EffectKind.COMPENSABLE),
         foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
     )
@@ -238,51 +240,53 @@ def _step_with(saga: RecordedSaga | None, key: str, tool: str) -> RecordedStep |
     return next((step for step in steps if step.call.step_key == key and step.tool == tool), None)
 
 
-def _check_effect(tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> _Problem | None:
+def _check_effect(
+    tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga | None, began: datetime
+) -> _DiscrepancyDetail | None:
     """What is wrong with an effect that a provider lists, if anything is. ``began`` is the time of the listing."""
     if effect.status is EffectStatus.PASSED_ON:
         # A later call has taken the effect over, as a capture does with a hold.
         return None
     if saga is None:
-        return _Problem(FindingKind.ORPHAN, "no saga with this key has a history (any more)")
+        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, "no saga with this key has a history (any more)")
 
     step = _step_with(saga, effect.key, tool.name)
     # A running saga may yet record or undo the effect. An operator who accepts a saga accepts its unknown steps too.
     if saga.running or _was_accepted(saga, step):
         return None
     if step is None:
-        return _Problem(FindingKind.ORPHAN, f"the newest execution of saga {saga.id} has no such step")
+        return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, f"the newest execution of saga {saga.id} has no such step")
     return _check_against_step(tool, effect, saga, step, began)
 
 
 def _check_against_step(
     tool: ToolSpec, effect: ListedEffect, saga: RecordedSaga, step: RecordedStep, began: datetime
-) -> _Problem | None:
+) -> _DiscrepancyDetail | None:
     """Compare a listed effect with its step, in a saga that is not running."""
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
     was_undone_since_listing = step.undo_ended is not None and step.undo_ended > began
     if _is_residual(saga, step, tool) or was_undone_since_listing:
         return None
-    if step.compensation is Compensation.DONE:
-        return _Problem(FindingKind.LATE_FAILURE, "its undo was reported done, but it is still in effect")
-    return _Problem(FindingKind.ORPHAN, f"saga {saga.id} is {saga.state} and does not keep it")
+    if step.compensation is CompensationStatus.DONE:
+        return _DiscrepancyDetail(DiscrepancyKind.LATE_FAILURE, "its undo was reported done, but it is still in effect")
+    return _DiscrepancyDetail(DiscrepancyKind.ORPHAN, f"saga {saga.id} is {saga.state} and does not keep it")
 
 
 def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
     """Return True if a step is missing or in doubt in a restored saga that an operator has accepted as committed."""
-    is_unknown = step is None or (step.outcome is Outcome.UNKNOWN and step.in_effect)
+    is_unknown = step is None or (step.outcome is CallOutcome.UNKNOWN and step.in_effect)
     return saga.held and saga.state is SagaState.COMMITTED and is_unknown
 
 
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     """Return True if the effect should exist: the step is done and not undone, and its saga is committed or held."""
-    if step.outcome is not Outcome.DONE or step.compensation in {Compensation.DONE, Compensation.NOOP}:
+    if step.outcome is not CallOutcome.DONE or step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
         return False
     # A kept saga that had a call in doubt reads ``kept`` only in its residuals workflow, once that call is resolved.
     if saga.state in LASTING or saga.residuals is SagaState.KEPT:
         return True
-    # After a restore, the effects stay until a person has decided.
+    # After a restore, the effects stay until an operator decides.
     return saga.held and saga.state is SagaState.NEEDS_ATTENTION
 
 
@@ -291,16 +295,16 @@ def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> bool
     if saga.residuals is SagaState.COMPENSATING:
         # The rollback is still under way.
         return True
-    if saga.state in UNFINISHED or step.compensation is Compensation.DONE:
+    if saga.state in UNFINISHED or step.compensation is CompensationStatus.DONE:
         # The saga was lost and needs a recovery, or it believes that the effect is gone.
         return False
     if saga.residuals is SagaState.NEEDS_ATTENTION:
         return True
     # An irreversible effect remains after any rollback. Only ``compensated`` claims that there is none.
-    return tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
+    return tool.effect is EffectKind.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
 
 
-def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _Problem | None:
+def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _DiscrepancyDetail | None:
     """Compare an effect's amount with the step's result: its only field of type ``Money``, or else its ``total``."""
     money_field = tool.money_fields[0] if len(tool.money_fields) == 1 else "total"
     try:
@@ -311,19 +315,19 @@ def _check_amount(tool: ToolSpec, effect: ListedEffect, step: RecordedStep) -> _
     if effect.amount is None or (recorded.amount == effect.amount and recorded.currency == effect.currency):
         return None
     message = f"the saga recorded {recorded.amount} {recorded.currency} in minor units"
-    return _Problem(FindingKind.AMOUNT_DIFFERS, message)
+    return _DiscrepancyDetail(DiscrepancyKind.AMOUNT_DIFFERS, message)
 
 
 def _missing_effects(
     saga: RecordedSaga, listing_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
-) -> list[Finding]:
+) -> list[Discrepancy]:
     """The effects that a committed saga keeps and no provider lists. ``listed`` has each effect's tool and key."""
     # Providers need not list older effects.
     is_too_old = saga.closed is not None and saga.closed < began - RETENTION_AT_LEAST
     if saga.running or is_too_old:
         return []
 
-    findings: list[Finding] = []
+    findings: list[Discrepancy] = []
     for step in saga.steps:
         if step.tool not in listing_tools or not _keeps(saga, step):
             continue
@@ -335,11 +339,11 @@ def _missing_effects(
     return findings
 
 
-def _missing(saga: RecordedSaga, step: RecordedStep) -> Finding:
+def _missing(saga: RecordedSaga, step: RecordedStep) -> Discrepancy:
     # A saga that was held after a restore may never have committed.
     verb = "recorded" if saga.held else "committed"
-    return Finding(
-        kind=FindingKind.MISSING,
+    return Discrepancy(
+        kind=DiscrepancyKind.MISSING,
         tool=step.tool,
         key=step.call.step_key,
         saga_id=saga.id,
@@ -352,9 +356,9 @@ def _missing(saga: RecordedSaga, step: RecordedStep) -> Finding:
     )
 
 
-def _finding(problem: _Problem, tool: ToolSpec, effect: ListedEffect, saga_id: str | None) -> Finding:
+def _finding(problem: _DiscrepancyDetail, tool: ToolSpec, effect: ListedEffect, saga_id: str | None) -> Discrepancy:
     parts = parse_call_key(effect.key)
-    return Finding(
+    return Discrepancy(
         kind=problem.kind,
         tool=tool.name,
         key=effect.key,
@@ -379,7 +383,7 @@ class RepairAction(Enum):
     BY_HAND = auto()
 
 
-class Repairs(Frozen):
+class RepairReport(FrozenModel):
     """The ids of the sagas being recovered and of those with new residuals, and the keys left for manual repair."""
 
     recovered: tuple[str, ...]
@@ -387,7 +391,7 @@ class Repairs(Frozen):
     by_hand: tuple[str, ...]
 
 
-def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
+def decide_repair(finding: Discrepancy, state: SagaState | None) -> RepairAction:
     """Decide how to repair a finding.
 
     An effect without a saga history is never undone automatically: once retention has ended, a valid effect looks the
@@ -398,28 +402,28 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
         state: The state of the finding's saga; None if it has no history.
     """
     # The undo of a step finds only one effect, so it can't remove a duplicate.
-    can_be_undone = finding.kind in {FindingKind.ORPHAN, FindingKind.LATE_FAILURE}
+    can_be_undone = finding.kind in {DiscrepancyKind.ORPHAN, DiscrepancyKind.LATE_FAILURE}
     if finding.saga_id is None or not can_be_undone:
         return RepairAction.BY_HAND
     return RepairAction.RECOVER if state in UNFINISHED else RepairAction.HOLD
 
 
-def residuals_of(saga_id: str, findings: Sequence[Finding], saga: RecordedSaga | None) -> ResidualsInput:
+def residuals_of(saga_id: str, findings: Sequence[Discrepancy], saga: RecordedSaga | None) -> ResidualsInput:
     """The findings of one saga as residuals. Once they are resolved, a committed saga is committed again."""
     state = saga.state if saga else None
     if state is None or state not in {*LASTING, SagaState.PARTLY_COMPENSATED}:
         state = SagaState.COMPENSATED
     return ResidualsInput(
         saga_id=saga_id,
-        cause=Cause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
+        cause=RollbackCause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
         steps=tuple(_reopened(finding, saga) for finding in findings),
         final_state=state,
     )
 
 
 async def repair(
-    client: Client, reconciliation: Reconciliation, *, task_queue: str, options: SagaOptions | None = None
-) -> Repairs:
+    client: Client, reconciliation: ReconciliationReport, *, task_queue: str, options: SagaOptions | None = None
+) -> RepairReport:
     """Start the repair of every finding that can be repaired from here.
 
     Args:
@@ -434,7 +438,7 @@ async def repair(
 
     by_hand: list[str] = []
     to_recover: set[str] = set()
-    to_hold: dict[str, list[Finding]] = {}
+    to_hold: dict[str, list[Discrepancy]] = {}
     for finding in reconciliation.findings:
         saga_id = await _saga_id_for_repair(client, finding, sagas.get(finding.saga_id or ""))
         saga = sagas.get(saga_id)
@@ -451,10 +455,10 @@ async def repair(
         saga = sagas.get(saga_id)
         residuals = residuals_of(saga_id, findings, saga).model_copy(update={"options": options})
         await hold(client, residuals, task_queue=saga.task_queue if saga else task_queue)
-    return Repairs(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
+    return RepairReport(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
 
 
-async def _saga_id_for_repair(client: Client, finding: Finding, saga: RecordedSaga | None) -> str:
+async def _saga_id_for_repair(client: Client, finding: Discrepancy, saga: RecordedSaga | None) -> str:
     """Return the saga id under which a finding is repaired.
 
     If Temporal lacks the finding's execution, this is ``<saga>:<execution>``. Another saga may use the plain id, now or
@@ -471,7 +475,7 @@ async def _saga_id_for_repair(client: Client, finding: Finding, saga: RecordedSa
     return f"{saga_id}:{key.execution}"
 
 
-def _reopened(finding: Finding, saga: RecordedSaga | None) -> RecordedStep:
+def _reopened(finding: Discrepancy, saga: RecordedSaga | None) -> RecordedStep:
     """The finding's step, to be undone: from the saga's history, or from the provider's listing if it has none."""
     step = _step_with(saga, finding.key, finding.tool)
     if step is None:
@@ -486,19 +490,19 @@ def _reopened(finding: Finding, saga: RecordedSaga | None) -> RecordedStep:
             tool=finding.tool,
             call=call,
             args=finding.args,
-            outcome=Outcome.UNKNOWN,
+            outcome=CallOutcome.UNKNOWN,
             stray_attempt=False,
             message=finding.detail,
         )
     changes = {
         # The saga recorded a refusal, but the provider lists the effect.
-        "outcome": Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome,
+        "outcome": CallOutcome.UNKNOWN if step.outcome is CallOutcome.REFUSED else step.outcome,
         # With no undo due, and no late request to look for, the step waits for an operator's decision.
-        "compensation": Compensation.NONE,
+        "compensation": CompensationStatus.NONE,
         "check": None,
         "stray_attempt": False,
         # This gives the next undo a new key. Under the old key, the provider would report the failed undo as done.
-        "failed_undo": step.undo_ended if finding.kind is FindingKind.LATE_FAILURE else None,
+        "failed_undo": step.undo_ended if finding.kind is DiscrepancyKind.LATE_FAILURE else None,
         "message": finding.detail,
     }
     return step.model_copy(update=changes)

@@ -13,19 +13,19 @@ from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverse
 from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.client import WorkflowExecution as Listed
 
-from countermand.saga.execution.residuals import SLOW, SLOW_AFTER
-from countermand.saga.history.requests import bounded_gather, quoted
+from countermand.saga.execution.residuals_workflow import SLOW, SLOW_AFTER
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep, failure_message
+from countermand.saga.history.temporal_queries import bounded_gather, quoted
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import ToolError, ToolMissing
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import AUDIT, HELD, NOTIFY
 from countermand.saga.model.reports import UNFINISHED
-from countermand.saga.model.retries import RETRY_ACTIVITY
+from countermand.saga.model.serialization import UNRECORDED, load_recorded
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import Effect, Frozen, Text
-from countermand.saga.model.values import UNRECORDED, load_recorded
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
+from countermand.saga.model.types import EffectKind, FrozenModel, Text
+from countermand.saga.recovery.saga_reader import list_saga_ids, read_recorded_saga
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""
@@ -39,12 +39,20 @@ _DELIVERIES = (AUDIT, NOTIFY)
 The workflow of a late result is not among them: its activity fails on purpose until its saga has ended.
 """
 
-_OTHER_TYPES = ("ChatSession", "SessionTurn", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
-"""Countermand's workflows without the search attribute ``SagaState``."""
+_OTHER_TYPES = (
+    "ChatSession",
+    "SessionTurn",
+    "BatchWorkflow",
+    "StoredData",
+    RETRY_ACTIVITY,
+    "LimitsWorkflow",
+    "Janitor",
+)
+"""The workflow types that a full check examines although they have no ``SagaState`` search attribute."""
 
 _LAST_EVENTS = 20
 
-_QUICK_LOOK = 50
+_PARTIAL_CHECK_LIMIT = 50
 """The most workflows that a partial check examines. Each costs a request, and thousands of sagas may be waiting."""
 
 _TOO_LARGE = {
@@ -81,7 +89,7 @@ _WHAT_TO_DO = {
 }
 
 
-class Stuck(Frozen):
+class StuckWorkflow(FrozenModel):
     """A workflow that makes no progress. ``tries`` are failed workflow tasks in a row; 0 if none was started."""
 
     id: str
@@ -99,12 +107,12 @@ class Stuck(Frozen):
 
 async def stuck_workflows(
     client: Client, *, everything: bool = True, grace_period: timedelta = GRACE_PERIOD
-) -> list[Stuck]:
+) -> list[StuckWorkflow]:
     """Running workflows whose workflow task fails repeatedly, or is taken by no worker.
 
     Args:
         client: Connected with ``CountermandPlugin``.
-        everything: Include workflows that may wait for long: sessions, swarms, residuals, limits, audit hand-overs.
+        everything: Include workflows that may wait for long: sessions, batches, residuals, limits, audit hand-overs.
             If false, only the newest sagas, recoveries and revocations that are under way are examined.
         grace_period: How long a workflow may run before it is examined.
     """
@@ -114,7 +122,7 @@ async def stuck_workflows(
         limit = None
     else:
         which = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))})"
-        limit = _QUICK_LOOK
+        limit = _PARTIAL_CHECK_LIMIT
     query = f"{which} AND ExecutionStatus = 'Running' AND StartTime <= '{started_before}'"
 
     running = [execution async for execution in client.list_workflows(query, limit=limit)]
@@ -122,15 +130,15 @@ async def stuck_workflows(
     return [stuck for stuck in examined if stuck is not None]
 
 
-async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -> Stuck | None:
+async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -> StuckWorkflow | None:
     """Why a workflow makes no progress; None if it does. Its task may wait for a worker for ``grace_period``."""
     execution = await describe_workflow(client, workflow_id)
     if execution is None:
         return None
     task = execution.raw_description.pending_workflow_task
 
-    def stuck(cause: StuckCause, detail: str) -> Stuck:
-        return Stuck(
+    def stuck(cause: StuckCause, detail: str) -> StuckWorkflow:
+        return StuckWorkflow(
             id=execution.id,
             type=execution.workflow_type,
             cause=cause,
@@ -204,7 +212,7 @@ async def _last_failure(client: Client, execution: Listed) -> WorkflowTaskFailed
 # Counts the work that sagas have left unfinished, for ``doctor``, the metrics and the page.
 
 
-class Backlog(Frozen):
+class SagaBacklog(FrozenModel):
     """The numbers of sagas whose work is unfinished, by kind."""
 
     needs_attention: int = Field(default=0, description="With a step in doubt, or an undo that failed for good.")
@@ -213,7 +221,7 @@ class Backlog(Frozen):
     audit_appends: int = Field(default=0, description="Whose entries could not be appended to the audit log yet.")
 
 
-async def read_backlog(client: Client) -> Backlog:
+async def read_backlog(client: Client) -> SagaBacklog:
     """The backlog of the whole namespace."""
 
     async def count_running(query: str) -> int:
@@ -227,7 +235,7 @@ async def read_backlog(client: Client) -> Backlog:
         return len([execution async for execution in older if SLOW in execution.raw_info.memo.fields])
 
     rolling_back = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
-    return Backlog(
+    return SagaBacklog(
         needs_attention=await count_running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
         rolling_back=await count_running(rolling_back),
         slow_rollbacks=await count_slow(rolling_back),
@@ -238,7 +246,7 @@ async def read_backlog(client: Client) -> Backlog:
 # Steps that this process could not undo, because it lacks their tool or reads their values differently.
 
 
-class StrandedStep(Frozen):
+class StrandedStep(FrozenModel):
     """A step whose effect could not be undone any more, and why."""
 
     saga_id: str
@@ -287,7 +295,7 @@ def _why_not_undoable(step: RecordedStep, tools: Toolset) -> str:
     if tool is None:
         return "unknown tool"
     # A step that was handed over without its arguments and result has nothing to check.
-    if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:
+    if tool.effect is not EffectKind.COMPENSABLE or step.left_out is not None:
         return ""
 
     try:

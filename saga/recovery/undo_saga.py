@@ -19,14 +19,12 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import Actor
-from countermand.saga.driven.messages import DescribedTool
-from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.journal import slim
+from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.resets import reset_since
-from countermand.saga.execution.residuals import SETTLED
-from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import quoted
-from countermand.saga.history.restored import was_held
+from countermand.saga.execution.residuals_workflow import SETTLED
+from countermand.saga.execution.size_limits import slim
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.history.restore_markers import was_held
 from countermand.saga.history.runs import (
     APPLICATION_WORKFLOWS,
     ClosedSaga,
@@ -39,13 +37,15 @@ from countermand.saga.history.runs import (
     why_gone,
 )
 from countermand.saga.history.steps import RecordedStep, decode
+from countermand.saga.history.temporal_queries import quoted
 from countermand.saga.model.errors import AuditError, CountermandError
 from countermand.saga.model.ids import RECOVER, REVOKE, execution_of
-from countermand.saga.model.reports import LASTING, Cause, CauseKind, SagaReport, SagaState
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaReport, SagaState
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, served_tools, tools_of
-from countermand.saga.model.types import Effect, Frozen, SagaOptions
-from countermand.saga.recovery.sagas import final_state, read_report, read_saga
+from countermand.saga.model.types import EffectKind, FrozenModel, SagaOptions
+from countermand.saga.recovery.saga_reader import final_state, read_report, read_saga
 from countermand.saga.recovery.stuck import why_stuck
 
 _WORKER_WITHIN = timedelta(seconds=15)
@@ -54,7 +54,7 @@ _WORKER_WITHIN = timedelta(seconds=15)
 _CHECK_EVERY_SECONDS = 2.0
 
 
-class Lost(Frozen):
+class RecoveryTrigger(FrozenModel):
     """The saga's workflow closed before the saga ended."""
 
     closed_as: str = Field(description="The status of the saga's workflow, in lower case.")
@@ -64,7 +64,7 @@ class Lost(Frozen):
     planned_irreversible: int | None = None
 
 
-class InJob(Frozen):
+class RevocationJobRef(FrozenModel):
     """The job of which a revocation is a part: who has asked for it, and for which sagas."""
 
     id: str
@@ -72,19 +72,19 @@ class InJob(Frozen):
     selection: str
 
 
-class Revoked(Frozen):
+class RevocationTrigger(FrozenModel):
     """Who requested the revocation of a committed saga."""
 
     by: str = Field(description="Identifies the request: a repeated one has the same value.")
     actor: Actor = Field(description="The person, as the audit log names people.")
-    job: InJob | None = Field(default=None, exclude_if=lambda job: job is None)
+    job: RevocationJobRef | None = Field(default=None, exclude_if=lambda job: job is None)
 
 
-class UndoSagaInput(Frozen):
+class UndoSagaInput(FrozenModel):
     """A saga without a running workflow, why it is undone, and the steps that its histories record."""
 
     saga_id: str
-    why: Lost | Revoked
+    why: RecoveryTrigger | RevocationTrigger
     reason: str
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     options: SagaOptions = SagaOptions()
@@ -96,18 +96,18 @@ class UndoSaga:
 
     @workflow.init
     def __init__(self, start: UndoSagaInput) -> None:
-        steps = [Step.of(step, served_tools()) for step in start.steps]
-        self._saga = Executor(start.options, recovered=(start.saga_id, steps))
+        steps = [SagaStep.of(step, served_tools()) for step in start.steps]
+        self._saga = SagaExecutor(start.options, recovered=(start.saga_id, steps))
         why = start.why
-        if isinstance(why, Revoked):
+        if isinstance(why, RevocationTrigger):
             self._record_revocation(why, start.reason)
         else:
             self._saga.expect_irreversible(why.planned_irreversible)
             self._saga.journal.record_recovery(why.closed_as, why.found)
             self._saga.journal.record_recovered_steps(steps)
 
-    def _record_revocation(self, why: Revoked, reason: str) -> None:
-        """Note for the audit log who revokes the saga. A job may have two people: its requester, and its confirmer."""
+    def _record_revocation(self, why: RevocationTrigger, reason: str) -> None:
+        """Record in the audit log who revokes the saga. A job may have two people: its requester, and its confirmer."""
         if why.job is None:
             self._saga.journal.record_revocation(why.actor, reason)
             return
@@ -121,20 +121,20 @@ class UndoSaga:
         Raises:
             ApplicationError: A lost saga was reset after its histories were read. Its new run may have committed.
         """
-        if isinstance(start.why, Lost):
+        if isinstance(start.why, RecoveryTrigger):
             return await self._recover(start, start.why)
         return await self._revoke(start, start.why)
 
-    async def _recover(self, start: UndoSagaInput, why: Lost) -> SagaReport:
+    async def _recover(self, start: UndoSagaInput, why: RecoveryTrigger) -> SagaReport:
         # ``run_id`` is empty if a new saga has taken over the id. A newer run is then expected, and is no reset.
         if why.run_id and await reset_since(start.saga_id, why.run_id):
             message = f"{start.saga_id} was reset: nothing was undone"
             raise ApplicationError(message, type="SagaReset", non_retryable=True)
-        return await self._saga.rollback(Cause(kind=CauseKind.TERMINATED, message=start.reason))
+        return await self._saga.rollback(RollbackCause(kind=CauseKind.TERMINATED, message=start.reason))
 
-    async def _revoke(self, start: UndoSagaInput, why: Revoked) -> SagaReport:
-        """Undo a committed saga, and tell its conversation, whose model would still believe in the effects."""
-        report = await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=start.reason))
+    async def _revoke(self, start: UndoSagaInput, why: RevocationTrigger) -> SagaReport:
+        """Undo a committed saga, and tell its conversation, whose model would assume that the effects remain."""
+        report = await self._saga.revoke(RollbackCause(kind=CauseKind.REVOKED, message=start.reason))
         session = start.steps[0].call.session
         # A conversation knows of the revocations that its own turns have requested. ``by`` then begins with its name.
         if session is not None and not why.by.startswith(f"{session}/"):
@@ -150,7 +150,7 @@ class UndoSaga:
 
 async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, again: bool = False) -> bool:
     """Start ``UndoSaga``. Returns False if it is already running, or has completed and ``again`` is not set."""
-    if isinstance(start.why, Revoked):
+    if isinstance(start.why, RevocationTrigger):
         workflow_id = f"{REVOKE}{start.saga_id}"
         memo = {"by": start.why.by}
     else:
@@ -172,8 +172,8 @@ async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, a
 class _RecordedCall(BaseModel):
     """The tools in a ``CallRequest`` of any release. In 0.4, one request could lead to the steps of several tools."""
 
-    tool: DescribedTool = Field(validation_alias=AliasPath("details", "tool"))
-    inner_tools: tuple[DescribedTool, ...] = Field(default=(), validation_alias=AliasPath("details", "script_tools"))
+    tool: ToolDescriptor = Field(validation_alias=AliasPath("details", "tool"))
+    inner_tools: tuple[ToolDescriptor, ...] = Field(default=(), validation_alias=AliasPath("details", "script_tools"))
 
 
 async def tools_for(client: Client, saga_id: str) -> Toolset:
@@ -204,14 +204,14 @@ class NotRevocable(CountermandError):
     """Nothing was done: the saga did not commit, has nothing to undo or a conflict, or needs a second person."""
 
 
-class Requested(Frozen):
+class RevocationRequestStatus(FrozenModel):
     """The id of the request for a revocation (``by``), and the revocation's report once it has completed."""
 
     by: str
     report: SagaReport | None
 
 
-async def revoke_as(client: Client, saga_id: str, why: Revoked, reason: str) -> SagaReport:
+async def revoke_as(client: Client, saga_id: str, why: RevocationTrigger, reason: str) -> SagaReport:
     """Undo a committed saga, and wait for the result. Its caller makes the checks: see ``revocation.client.revoke``."""
     await _start_revocation(client, saga_id, why, reason)
     handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
@@ -239,15 +239,17 @@ async def revocable(client: Client, saga_id: str) -> bool:
     return True
 
 
-async def revocation(client: Client, saga_id: str) -> Requested | None:
+async def revocation(client: Client, saga_id: str) -> RevocationRequestStatus | None:
     """A saga's revocation, or None if nobody requested one."""
     execution = await describe_workflow(client, f"{REVOKE}{saga_id}")
     if execution is None or await predates_saga(client, execution, saga_id):
         return None
     by: str = await execution.memo_value("by", "")
     if execution.status is not WorkflowExecutionStatus.COMPLETED:
-        return Requested(by=by, report=None)
-    return Requested(by=by, report=await client.get_workflow_handle_for(UndoSaga.run, execution.id).result())
+        return RevocationRequestStatus(by=by, report=None)
+    return RevocationRequestStatus(
+        by=by, report=await client.get_workflow_handle_for(UndoSaga.run, execution.id).result()
+    )
 
 
 async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaReport]:
@@ -269,7 +271,7 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
     stopped = await revocation(client, saga_id)
     if stopped is None or stopped.report is not None:
         return False
-    return await _start_revocation(client, saga_id, Revoked(by=stopped.by, actor="janitor"), "resumed")
+    return await _start_revocation(client, saga_id, RevocationTrigger(by=stopped.by, actor="janitor"), "resumed")
 
 
 class _CommittedSaga(NamedTuple):
@@ -280,7 +282,7 @@ class _CommittedSaga(NamedTuple):
     task_queue: str
 
 
-async def _start_revocation(client: Client, saga_id: str, why: Revoked, reason: str) -> bool:
+async def _start_revocation(client: Client, saga_id: str, why: RevocationTrigger, reason: str) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
     saga = await _read_from_record(client, saga_id) or await _read_from_histories(client, saga_id)
     # ``slim`` drops large arguments and results, which the undos then read from the histories or the record.
@@ -309,7 +311,7 @@ async def _read_from_record(client: Client, saga_id: str) -> _CommittedSaga | No
         return None
 
     tools = [tools_of(client).find(step.tool) for step in record.steps]
-    if not any(tool is not None and tool.effect is Effect.COMPENSABLE for tool in tools):
+    if not any(tool is not None and tool.effect is EffectKind.COMPENSABLE for tool in tools):
         # An operator's process may lack the tools. The saga's history describes them.
         return None
     return _CommittedSaga(record.steps, inherit(record.options, SagaOptions()), run.task_queue)
@@ -344,8 +346,8 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed or kept saga can be revoked")
 
     tools = await tools_for(client, saga_id)
-    steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not Effect.READ]
-    if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):
+    steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not EffectKind.READ]
+    if not any(tools.named(step.tool).effect is EffectKind.COMPENSABLE for step in steps):
         raise NotRevocable(f"saga {saga_id!r} did nothing that can be undone")
     return steps
 

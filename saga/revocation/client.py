@@ -10,37 +10,37 @@ from temporalio.client import Client, WorkflowExecutionStatus, WorkflowFailureEr
 from temporalio.exceptions import TimeoutError as WorkflowTimeout
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.history.runs import describe_workflow, read_closed
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, Principal
-from countermand.saga.model.wording import counted, for_developer
-from countermand.saga.recovery.sagas import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, revocation, revoke_as, still_running
+from countermand.saga.recovery.saga_reader import read_state
+from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, revocation, revoke_as, still_running
 from countermand.saga.revocation.job import (
-    Confirmation,
-    JobInput,
-    JobStatus,
-    Phase,
-    Previewed,
+    JobConfirmation,
+    JobPhase,
+    PreviewedSaga,
     RevocationCheck,
     RevocationJob,
+    RevocationJobInput,
+    RevocationJobStatus,
     page_id,
 )
-from countermand.saga.revocation.preview import Prospect, SagaPreview, Totals
+from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
 from countermand.saga.revocation.selection import (
-    ChosenSaga,
-    Cursor,
+    SelectedSaga,
     Selection,
-    chosen_saga,
+    SelectionCursor,
     is_out_of_scope,
     read_page,
     resolved,
+    selected_saga,
 )
 
-Progress = Callable[[JobStatus], None]
+ProgressCallback = Callable[[RevocationJobStatus], None]
 
 _SHOWN_SAGAS = 50
 _CLOSING_SAGAS = 20
@@ -53,11 +53,11 @@ _FIRST_PAUSE = 0.05
 _LONGEST_PAUSE = 1.0
 
 _IN_PREVIEW: dict[str, str] = {
-    Prospect.UNDO: "will be undone",
-    Prospect.CONFLICT: "with a conflict will be left whole",
-    Prospect.UNAVAILABLE: "can't be undone now",
-    Prospect.IRREVERSIBLE: "can't be undone",
-    Prospect.GONE: "undone already",
+    ExpectedOutcome.UNDO: "will be undone",
+    ExpectedOutcome.CONFLICT: "with a conflict will be left whole",
+    ExpectedOutcome.UNAVAILABLE: "can't be undone now",
+    ExpectedOutcome.IRREVERSIBLE: "can't be undone",
+    ExpectedOutcome.GONE: "undone already",
 }
 _IN_REPORT: dict[str, str] = {
     SagaState.COMPENSATED: "undone",
@@ -65,12 +65,12 @@ _IN_REPORT: dict[str, str] = {
     SagaState.COMPENSATING: "still being undone",
     SagaState.NEEDS_ATTENTION: "not fully undone, for a person to decide",
     **_IN_PREVIEW,
-    Prospect.CONFLICT: "with a conflict left whole",
-    Prospect.UNAVAILABLE: "could not be undone",
+    ExpectedOutcome.CONFLICT: "with a conflict left whole",
+    ExpectedOutcome.UNAVAILABLE: "could not be undone",
 }
 
 
-class Revocation(JobStatus):
+class RevocationReport(RevocationJobStatus):
     """The preview or the report of a job.
 
     Its ``str`` is fit for the user of a chat: it has no values of other people, and no text of errors.
@@ -88,20 +88,20 @@ class Revocation(JobStatus):
         return "\n".join([*steps, in_a_sentence(self)])
 
 
-def in_a_sentence(status: JobStatus) -> str:
+def in_a_sentence(status: RevocationJobStatus) -> str:
     """The totals of a job's report so far, or of its preview."""
     if status.confirmation is None:
         return _describe_totals(status.preview, _IN_PREVIEW, money_label="Money to return")
     return _describe_totals(status.done, _IN_REPORT, money_label="Money returned")
 
 
-def _describe_totals(totals: Totals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
+def _describe_totals(totals: RevocationTotals, words_by_outcome: dict[str, str], *, money_label: str) -> str:
     parts = [
         f"{counted(totals.sagas[outcome], 'saga')} {words}"
         for outcome, words in words_by_outcome.items()
         if outcome in totals.sagas
     ]
-    if irreversible := totals.steps.get(Prospect.IRREVERSIBLE):
+    if irreversible := totals.steps.get(ExpectedOutcome.IRREVERSIBLE):
         parts.append(f"{counted(irreversible, 'irreversible step')} in effect")
 
     sentence = "; ".join(parts) or "No saga so far"
@@ -160,11 +160,11 @@ async def revoke(
             advice = "its policy has four_eyes: make a preview, as with --dry-run, and let them confirm that"
             raise NotRevocable(for_developer(f"another person has to confirm the revocation of {saga_id}", advice))
         if not despite_conflicts:
-            await _check_for_conflicts(client, chosen_saga(client, record))
-    return await revoke_as(client, saga_id, Revoked(by=by, actor=actor), reason)
+            await _check_for_conflicts(client, selected_saga(client, record))
+    return await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
 
 
-async def _check_for_conflicts(client: Client, saga: ChosenSaga) -> None:
+async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
     """Raise ``NotRevocable`` if somebody has changed what one of a saga's undos would overwrite or delete."""
     try:
         preview = await client.execute_workflow(
@@ -179,7 +179,7 @@ async def _check_for_conflicts(client: Client, saga: ChosenSaga) -> None:
             raise
         # No worker or provider has answered. The undos wait for them, and each stops at a conflict of its own.
         return
-    if preview.prospect is Prospect.CONFLICT:
+    if preview.prospect is ExpectedOutcome.CONFLICT:
         steps = "; ".join(str(step) for step in preview.for_customer().deciding_steps)
         advice = "to undo the steps up to the conflict, and then decide it, pass --despite-conflicts"
         raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
@@ -189,14 +189,14 @@ async def start_preview(client: Client, selection: Selection, *, actor: str) -> 
     """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
     await _await_records(client, selection)
     selection = await resolved(client, selection)
-    cursor = Cursor(ended=datetime.now(UTC))
+    cursor = SelectionCursor(ended=datetime.now(UTC))
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
-        raise NotRevocable(f"no committed saga is left to take back ({selection})")
+        raise NotRevocable(f"no committed saga is left to revoke ({selection})")
 
-    status = JobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
-    given = JobInput(status=status, cursor=cursor)
+    status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
+    given = RevocationJobInput(status=status, cursor=cursor)
     # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
     return status.id
@@ -212,27 +212,27 @@ async def _await_records(client: Client, selection: Selection) -> None:
 
 
 async def preview_revoke(
-    client: Client, selection: Selection, *, actor: str, progress: Progress = lambda _: None
-) -> Revocation:
+    client: Client, selection: Selection, *, actor: str, progress: ProgressCallback = lambda _: None
+) -> RevocationReport:
     """Show what revoking a selection of sagas would do. It changes nothing, and can be confirmed for a day.
 
     Args:
         client: Connected with ``CountermandPlugin``.
         selection: The sagas.
         actor: Who asks, as the audit log names people (``operator:NAME``, ``customer:NAME``).
-        progress: Gets the job's status while it looks at the sagas.
+        progress: Gets the job's status while it previews the sagas.
 
     Raises:
         NotRevocable: No committed saga matches.
         CountermandError: No worker of the sagas' application answers.
     """
     job_id = await start_preview(client, selection, actor=actor)
-    return await follow(client, job_id, progress, as_long_as={Phase.PREVIEWING})
+    return await follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
 
 
 async def confirm_revoke(
-    client: Client, job_id: str, *, actor: str, reason: str, progress: Progress = lambda _: None
-) -> Revocation:
+    client: Client, job_id: str, *, actor: str, reason: str, progress: ProgressCallback = lambda _: None
+) -> RevocationReport:
     """Revoke those sagas of a preview that can be undone, and wait until that job ends or is stopped.
 
     A repeated confirmation undoes nothing twice, and continues a job that was stopped.
@@ -248,14 +248,14 @@ async def confirm_revoke(
         NotRevocable: The preview has expired or has nothing to undo, or ``four_eyes`` needs another person.
         CountermandError: No worker answers. The job continues when one does.
     """
-    await confirm(client, job_id, Confirmation(by=actor, reason=reason))
-    return await follow(client, job_id, progress, as_long_as={Phase.REVOKING})
+    await confirm(client, job_id, JobConfirmation(by=actor, reason=reason))
+    return await follow(client, job_id, progress, as_long_as={JobPhase.REVOKING})
 
 
-async def confirm(client: Client, job_id: str, confirmation: Confirmation) -> None:
+async def confirm(client: Client, job_id: str, confirmation: JobConfirmation) -> None:
     """Confirm a preview without waiting for its job. Raises as ``confirm_revoke``."""
     status = await read_status(client, job_id)
-    has_ended = status.phase in {Phase.DONE, Phase.UNCONFIRMED}
+    has_ended = status.phase in {JobPhase.DONE, JobPhase.UNCONFIRMED}
     if not has_ended:
         handle = client.get_workflow_handle_for(RevocationJob.run, job_id)
         try:
@@ -276,7 +276,7 @@ async def stop_revoke(client: Client, job_id: str) -> None:
     await if_found(client.get_workflow_handle_for(RevocationJob.run, job_id).signal(RevocationJob.stop))
 
 
-async def read_status(client: Client, job_id: str) -> JobStatus:
+async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
     """A job's status. Raises ``NotRevocable`` if there is no such job, and ``CountermandError`` without a worker."""
     handle = client.get_workflow_handle_for(RevocationJob.run, job_id)
     deadline = datetime.now(UTC) + _WORKER_WITHIN
@@ -293,7 +293,7 @@ async def read_status(client: Client, job_id: str) -> JobStatus:
         try:
             return await handle.query(RevocationJob.status, rpc_timeout=_QUERY_TIMEOUT)
         except RPCError as error:
-            # Waiting gains no permission. Any other error may pass, as when a worker is starting.
+            # A permission error is permanent. Any other may be transient, as when a worker is starting.
             if error.status is RPCStatusCode.PERMISSION_DENIED or datetime.now(UTC) > deadline:
                 raise CountermandError(
                     f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
@@ -311,7 +311,9 @@ async def _raise_failure(client: Client, job_id: str) -> None:
         raise NotRevocable(f"{job_id} has ended ({cause}): a new preview has the sagas that are left") from error
 
 
-async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as: Collection[Phase]) -> Revocation:
+async def follow(
+    client: Client, job_id: str, progress: ProgressCallback, *, as_long_as: Collection[JobPhase]
+) -> RevocationReport:
     """Wait until a job is in none of the phases ``as_long_as``, and return it with its first sagas."""
     pause = _FIRST_PAUSE
     status = await read_status(client, job_id)
@@ -322,36 +324,36 @@ async def follow(client: Client, job_id: str, progress: Progress, *, as_long_as:
         status = await read_status(client, job_id)
 
     sagas: list[SagaPreview] = []
-    async with aclosing(revocation_lines(client, status)) as lines:
-        async for line in lines:
-            sagas.append(line)
+    async with aclosing(revocation_lines(client, status)) as previews:
+        async for saga in previews:
+            sagas.append(saga)
             if len(sagas) == _SHOWN_SAGAS:
                 break
-    return Revocation(**dict(status), sagas=tuple(sagas))
+    return RevocationReport(**dict(status), sagas=tuple(sagas))
 
 
-async def revocation_lines(client: Client, status: JobStatus) -> AsyncGenerator[SagaPreview]:
+async def revocation_lines(client: Client, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
     """Read all sagas of a job in the order of their undos: from its report, or else from its preview.
 
     A saga whose revocation had not ended when its page was stored has its current state.
     """
     for number in range(1, status.reported_pages + 1):
-        for line in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
-            may_have_changed = line.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
-            yield await _with_state(client, line) if may_have_changed else line
+        for saga in await read_start_input(client, page_id(status.id, "report", number), list[SagaPreview]):
+            may_have_changed = saga.state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
+            yield await _with_state(client, saga) if may_have_changed else saga
 
     first_unreported = status.reported_pages + 1
     for number in range(first_unreported, status.previewed_pages + 1):
         # A confirmed job works on one page at a time, so only that page's sagas may have been revoked already.
         is_in_progress = status.confirmation is not None and number == first_unreported
-        for previewed in await read_start_input(client, page_id(status.id, "preview", number), list[Previewed]):
-            line = previewed.preview
-            yield await _with_state(client, line) if is_in_progress else line
+        for previewed in await read_start_input(client, page_id(status.id, "preview", number), list[PreviewedSaga]):
+            saga = previewed.preview
+            yield await _with_state(client, saga) if is_in_progress else saga
 
 
-async def _with_state(client: Client, line: SagaPreview) -> SagaPreview:
-    """Return a line with its saga's current state, if the revocation of that saga has begun."""
-    state = await read_state(client, line.id)
+async def _with_state(client: Client, saga: SagaPreview) -> SagaPreview:
+    """Return a preview with its saga's current state, if the revocation of that saga has begun."""
+    state = await read_state(client, saga.id)
     if state is None or state in LASTING:
-        return line
-    return line.model_copy(update={"state": state})
+        return saga
+    return saga.model_copy(update={"state": state})

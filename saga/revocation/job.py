@@ -3,14 +3,11 @@
 It handles one page of sagas in each run, and stores that page in a workflow of its own. So neither its history nor any
 process's memory grows with the selection::
 
-    previewing   choose a page, let each step's tool look, judge    stores  <job>/preview/1, 2, ...
+    previewing   select a page, and preview the undo of each step   stores  <job>/preview/1, 2, ...
     previewed    wait for a confirmation, for a day at most
-    revoking     look at every saga again, and revoke it if it can  stores  <job>/report/1, 2, ...
+    revoking     preview every saga again, and revoke it if it can  stores  <job>/report/1, 2, ...
 
 Each saga has its own revocation, ``UndoSaga``, which starts only once. So a job that is killed undoes nothing twice.
-
-To *look* at a step is to ask its tool what the undo would find now. A *mark* is a short digest that identifies an
-object, such as a row or a lock. ``four_eyes`` is the policy's rule that a person can't approve their own request.
 """
 
 import asyncio
@@ -27,21 +24,35 @@ from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.execution.activity_calls import despite_outage, was_not_taken
-from countermand.saga.history.requests import StoredData, count_workers, read_start_input
+from countermand.saga.execution.activity_scheduling import despite_outage, was_not_taken
 from countermand.saga.history.runs import read_closed, read_execution
-from countermand.saga.model.accounts import may_be_same_person
+from countermand.saga.history.temporal_queries import StoredData, count_workers, read_start_input
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
-from countermand.saga.model.in_workflow import despite_late_heartbeats, wait_until
-from countermand.saga.model.outlook import Outlook, mark
+from countermand.saga.model.changed_values import UndoPreview, short_digest
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
+from countermand.saga.model.exception_formatting import as_one_line, for_developer, without_detail
 from countermand.saga.model.reports import ResidualStatus, SagaState
-from countermand.saga.model.retries import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
-from countermand.saga.model.types import Frozen, Text
-from countermand.saga.model.wording import as_one_line, for_developer, without_detail
-from countermand.saga.recovery.sagas import SagaDetail, read_saga, read_state
-from countermand.saga.recovery.undo_saga import InJob, NotRevocable, Revoked, revoke_as
-from countermand.saga.revocation.preview import Forecast, Forecaster, Look, Prospect, SagaPreview, Totals
-from countermand.saga.revocation.selection import CHOOSE, ChosenSaga, ChosenStep, Cursor, Page, Selection
+from countermand.saga.model.types import FrozenModel, Text
+from countermand.saga.model.user_accounts import may_be_same_person
+from countermand.saga.model.workflow_helpers import despite_late_heartbeats, wait_until
+from countermand.saga.recovery.saga_reader import SagaDetail, read_saga, read_state
+from countermand.saga.recovery.undo_saga import NotRevocable, RevocationJobRef, RevocationTrigger, revoke_as
+from countermand.saga.revocation.preview import (
+    ExpectedOutcome,
+    PreviewOrError,
+    ProjectedState,
+    RevocationPredictor,
+    RevocationTotals,
+    SagaPreview,
+)
+from countermand.saga.revocation.selection import (
+    CHOOSE,
+    SelectedSaga,
+    SelectedStep,
+    Selection,
+    SelectionCursor,
+    SelectionPage,
+)
 
 T = TypeVar("T")
 
@@ -49,7 +60,7 @@ VALID_FOR = timedelta(days=1)
 """How long a preview, or a job that was stopped, waits for its confirmation."""
 
 _SAGAS_PER_WORKER = 8
-"""How many sagas a job looks at, or revokes, at the same time, for each worker of its task queue."""
+"""How many sagas a job previews or revokes at the same time, for each worker of its task queue."""
 
 _OUTAGE_TIMEOUT = timedelta(minutes=30)
 """How long a confirmed job waits for a provider, for each page."""
@@ -57,19 +68,19 @@ _OUTAGE_TIMEOUT = timedelta(minutes=30)
 _WORKER_WITHIN = timedelta(seconds=15)
 _POLL_SECONDS = 1.0
 _ENDS_SOON = {ResidualStatus.RETRYING, ResidualStatus.SECOND_CHECK}
-_LOOKS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
-_READS = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=10)
+_PREVIEW_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=4)
+_READ_RETRIES = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_attempts=10)
 _UNTIL_DONE = RetryPolicy(initial_interval=timedelta(milliseconds=200), maximum_interval=timedelta(seconds=10))
 
 _READ_PREVIEW = "countermand.read_preview"
 _COUNT_WORKERS = "countermand.count_workers"
 
 
-class Phase(StrEnum):
+class JobPhase(StrEnum):
     """How far a job is.
 
     Attributes:
-        PREVIEWING: It looks at the sagas.
+        PREVIEWING: It previews the sagas.
         PREVIEWED: It waits for a confirmation.
         REVOKING: It undoes the sagas.
         STOPPED: It starts no more revocations, until it is confirmed again.
@@ -85,7 +96,7 @@ class Phase(StrEnum):
     UNCONFIRMED = "unconfirmed"
 
 
-class Confirmation(Frozen):
+class JobConfirmation(FrozenModel):
     """The confirmation of a preview.
 
     Attributes:
@@ -97,7 +108,7 @@ class Confirmation(Frozen):
     reason: Text = Field(max_length=1000)
 
 
-class JobStatus(Frozen):
+class RevocationJobStatus(FrozenModel):
     """The preview of a revocation, and the progress of its job.
 
     Attributes:
@@ -116,45 +127,45 @@ class JobStatus(Frozen):
     id: str
     selection: Selection
     requester: Actor
-    phase: Phase = Phase.PREVIEWING
+    phase: JobPhase = JobPhase.PREVIEWING
     four_eyes: bool = False
-    confirmation: Confirmation | None = None
-    preview: Totals = Totals()
-    done: Totals = Totals()
+    confirmation: JobConfirmation | None = None
+    preview: RevocationTotals = RevocationTotals()
+    done: RevocationTotals = RevocationTotals()
     previewed_pages: int = 0
     reported_pages: int = 0
 
     @property
     def is_working(self) -> bool:
         """Whether its totals are changing."""
-        return self.phase in {Phase.PREVIEWING, Phase.REVOKING}
+        return self.phase in {JobPhase.PREVIEWING, JobPhase.REVOKING}
 
     @property
     def to_undo(self) -> int:
         """The number of sagas that the preview would revoke."""
-        return self.preview.sagas.get(Prospect.UNDO, 0)
+        return self.preview.sagas.get(ExpectedOutcome.UNDO, 0)
 
 
-class JobInput(Frozen):
+class RevocationJobInput(FrozenModel):
     """What one run of a job passes to the next. ``cursor`` is None once the preview is complete."""
 
-    status: JobStatus
-    cursor: Cursor | None
-    forecast: Forecast = Forecast()
+    status: RevocationJobStatus
+    cursor: SelectionCursor | None
+    forecast: ProjectedState = ProjectedState()
 
 
-class Previewed(Frozen):
-    """A saga as it was chosen, with its preview and the marks of all objects that its undos change or use."""
+class PreviewedSaga(FrozenModel):
+    """A saga as it was chosen, with its preview and the digests of all objects that its undos change or use."""
 
-    saga: ChosenSaga
+    saga: SelectedSaga
     preview: SagaPreview
     changes: tuple[str, ...]
     uses: tuple[str, ...]
 
-    def must_follow(self, newer: "Previewed") -> bool:
+    def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
         if any(step.may_depend_on_others for step in self.preview.steps):
-            # Any newer saga may be the cause, in a way that no mark shows.
+            # Any newer saga may be the cause, in a way that no digest shows.
             return True
         changes = set(self.changes)
         if not changes.isdisjoint(newer.changes) or not changes.isdisjoint(newer.uses):
@@ -173,49 +184,51 @@ class RevocationJob:
     """Previews a selection, and revokes its sagas once that is confirmed."""
 
     @workflow.init
-    def __init__(self, given: JobInput) -> None:
+    def __init__(self, given: RevocationJobInput) -> None:
         self._status = given.status
         self._slots = asyncio.Semaphore(_SAGAS_PER_WORKER)
         self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
 
     @workflow.run
-    async def run(self, given: JobInput) -> JobStatus:
+    async def run(self, given: RevocationJobInput) -> RevocationJobStatus:
         """Handle one page, and continue as a new run."""
         # The preview has pages left.
         if given.cursor is not None:
             workflow.continue_as_new(await self._preview_page(given.cursor, given.forecast))
 
-        if self._status.phase is Phase.PREVIEWED:
+        if self._status.phase is JobPhase.PREVIEWED:
             # A preview with nothing to undo does not wait.
             within = VALID_FOR if self._status.to_undo else timedelta()
-            await wait_until(lambda: self._status.phase is not Phase.PREVIEWED, within=within, summary="a confirmation")
+            await wait_until(
+                lambda: self._status.phase is not JobPhase.PREVIEWED, within=within, summary="a confirmation"
+            )
         # The preview has expired, was discarded, or has nothing to undo.
         if self._status.confirmation is None:
-            self._set(phase=Phase.UNCONFIRMED)
+            self._set(phase=JobPhase.UNCONFIRMED)
             return self._status
 
         await self._revoke_page(self._status.reported_pages + 1)
         if self._status.reported_pages < self._status.previewed_pages:
-            workflow.continue_as_new(JobInput(status=self._status, cursor=None))
-        self._set(phase=Phase.DONE)
+            workflow.continue_as_new(RevocationJobInput(status=self._status, cursor=None))
+        self._set(phase=JobPhase.DONE)
         return self._status
 
     @workflow.query
-    def status(self) -> JobStatus:
+    def status(self) -> RevocationJobStatus:
         """The job's phase and totals."""
         return self._status
 
     @workflow.update
-    def confirm(self, confirmation: Confirmation) -> None:
+    def confirm(self, confirmation: JobConfirmation) -> None:
         """Begin to revoke, or continue after a stop."""
         # The first confirmation remains the one that the audit log names.
-        self._set(phase=Phase.REVOKING, confirmation=self._status.confirmation or confirmation)
+        self._set(phase=JobPhase.REVOKING, confirmation=self._status.confirmation or confirmation)
         self._outage_deadline = workflow.now() + _OUTAGE_TIMEOUT
 
     @confirm.validator
-    def _check(self, confirmation: Confirmation) -> None:
+    def _check(self, confirmation: JobConfirmation) -> None:
         status = self._status
-        if status.phase not in {Phase.PREVIEWED, Phase.REVOKING, Phase.STOPPED}:
+        if status.phase not in {JobPhase.PREVIEWED, JobPhase.REVOKING, JobPhase.STOPPED}:
             raise ApplicationError(f"{status.id} is {status.phase}, so it can't be confirmed")
         # Once another person has confirmed the job, its requester may continue it after a stop.
         needs_other_person = status.four_eyes and status.confirmation is None
@@ -225,41 +238,41 @@ class RevocationJob:
     @workflow.signal
     def stop(self) -> None:
         """Start no more revocations; or discard a preview."""
-        if self._status.phase is Phase.REVOKING:
-            self._set(phase=Phase.STOPPED)
-        elif self._status.phase in {Phase.PREVIEWING, Phase.PREVIEWED}:
-            self._set(phase=Phase.UNCONFIRMED)
+        if self._status.phase is JobPhase.REVOKING:
+            self._set(phase=JobPhase.STOPPED)
+        elif self._status.phase in {JobPhase.PREVIEWING, JobPhase.PREVIEWED}:
+            self._set(phase=JobPhase.UNCONFIRMED)
 
     def _set(self, **changes: object) -> None:
         self._status = self._status.model_copy(update=changes)
 
     # The preview.
 
-    async def _preview_page(self, cursor: Cursor, forecast: Forecast) -> JobInput:
+    async def _preview_page(self, cursor: SelectionCursor, projected: ProjectedState) -> RevocationJobInput:
         """Preview the next page of sagas, store that preview, and return the input of the job's next run."""
-        page = await _read(CHOOSE, [self._status.selection, cursor], Page)
+        page = await _read(CHOOSE, [self._status.selection, cursor], SelectionPage)
         await self._scale_to_workers(len(page.sagas))
-        looks_by_saga = await asyncio.gather(*(self._in_slot(partial(_look_at, saga)) for saga in page.sagas))
+        previews_by_saga = await asyncio.gather(*(self._in_slot(partial(_preview_undos, saga)) for saga in page.sagas))
 
-        forecaster = Forecaster(forecast)
-        previewed: list[Previewed] = []
-        for saga, looks in zip(page.sagas, looks_by_saga, strict=True):
-            previewed.append(_previewed(saga, forecaster.judge(saga, looks), looks))
+        predictor = RevocationPredictor(projected)
+        previewed: list[PreviewedSaga] = []
+        for saga, undo_previews in zip(page.sagas, previews_by_saga, strict=True):
+            previewed.append(_previewed(saga, predictor.predict(saga, undo_previews), undo_previews))
         await self._store("preview", self._status.previewed_pages + 1, previewed)
         self._count_page(previewed)
 
-        if self._status.phase is Phase.UNCONFIRMED:
+        if self._status.phase is JobPhase.UNCONFIRMED:
             # The preview was discarded meanwhile.
-            return JobInput(status=self._status, cursor=None)
+            return RevocationJobInput(status=self._status, cursor=None)
         # With ``last``, a page has one saga. If a person has undone that by hand, the search continues.
-        has_saga_in_effect = any(each.preview.prospect is not Prospect.GONE for each in previewed)
+        has_saga_in_effect = any(each.preview.prospect is not ExpectedOutcome.GONE for each in previewed)
         has_found_last = self._status.selection.last and has_saga_in_effect
         if page.next is None or has_found_last:
-            self._set(phase=Phase.PREVIEWED)
-            return JobInput(status=self._status, cursor=None)
-        return JobInput(status=self._status, cursor=page.next, forecast=forecaster.forecast)
+            self._set(phase=JobPhase.PREVIEWED)
+            return RevocationJobInput(status=self._status, cursor=None)
+        return RevocationJobInput(status=self._status, cursor=page.next, forecast=predictor.projected_state)
 
-    def _count_page(self, page: Sequence[Previewed]) -> None:
+    def _count_page(self, page: Sequence[PreviewedSaga]) -> None:
         """Add a stored page of the preview to the job's status."""
         self._set(previewed_pages=self._status.previewed_pages + 1)
         for each in page:
@@ -271,39 +284,39 @@ class RevocationJob:
 
     async def _revoke_page(self, number: int) -> None:
         """Revoke a page's sagas, and store their report. Only sagas that share no object are revoked concurrently."""
-        page = await _read(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[Previewed])
+        page = await _read(_READ_PREVIEW, [page_id(self._status.id, "preview", number)], list[PreviewedSaga])
         await self._scale_to_workers(len(page))
         # A page has its newest saga first, so a saga can only have to follow those whose tasks exist already.
         tasks: list[asyncio.Task[SagaPreview]] = []
-        for place, each in enumerate(page):
-            before = [tasks[newer] for newer in range(place) if each.must_follow(page[newer])]
+        for index, each in enumerate(page):
+            before = [tasks[newer] for newer in range(index) if each.must_follow(page[newer])]
             tasks.append(asyncio.create_task(self._finish(each, before)))
 
         report = await asyncio.gather(*tasks)
         await self._store("report", number, report)
         self._set(reported_pages=number)
 
-    async def _finish(self, previewed: Previewed, before: Sequence[Awaitable[object]]) -> SagaPreview:
-        """Wait for the sagas ``before`` this one, revoke it if it can be undone then, and return its line."""
+    async def _finish(self, previewed: PreviewedSaga, before: Sequence[Awaitable[object]]) -> SagaPreview:
+        """Wait for the sagas ``before`` this one, revoke it if it can be undone then, and return its result."""
         for newer in before:
             await newer
-        line = await self._in_slot(partial(self._revoke, previewed.saga))
-        self._set(done=self._status.done.plus(line))
-        return line
+        preview = await self._in_slot(partial(self._revoke, previewed.saga))
+        self._set(done=self._status.done.plus(preview))
+        return preview
 
-    async def _revoke(self, saga: ChosenSaga) -> SagaPreview:
-        """Look at a saga again, whatever its preview has said, and revoke it if it can be undone."""
+    async def _revoke(self, saga: SelectedSaga) -> SagaPreview:
+        """Preview a saga again, whatever its first preview said, and revoke it if it can be undone."""
         await self._wait_while_stopped()
-        line = await _judge_now(saga, retry_until=self._outage_deadline)
+        preview = await _predict_now(saga, retry_until=self._outage_deadline)
         # An outage may have lasted until after a stop.
         await self._wait_while_stopped()
         status = self._status
         # Only a confirmed job gets here. The second test is for the type checker.
-        if line.prospect is not Prospect.UNDO or status.confirmation is None:
-            return line
+        if preview.prospect is not ExpectedOutcome.UNDO or status.confirmation is None:
+            return preview
 
-        job = InJob(id=status.id, requester=status.requester, selection=str(status.selection))
-        why = Revoked(by=status.id, actor=status.confirmation.by, job=job)
+        job = RevocationJobRef(id=status.id, requester=status.requester, selection=str(status.selection))
+        why = RevocationTrigger(by=status.id, actor=status.confirmation.by, job=job)
         try:
             state = await workflow.execute_activity(
                 revoke_chosen,
@@ -315,12 +328,12 @@ class RevocationJob:
         except ActivityError as error:
             # The report then shows each step as unavailable, for this reason.
             failure = _failure_of(error)
-            return Forecaster().judge(saga, [failure for _ in saga.steps])
-        return line.model_copy(update={"state": state})
+            return RevocationPredictor().predict(saga, [failure for _ in saga.steps])
+        return preview.model_copy(update={"state": state})
 
     async def _wait_while_stopped(self) -> None:
         def is_continued() -> bool:
-            return self._status.phase is not Phase.STOPPED
+            return self._status.phase is not JobPhase.STOPPED
 
         if is_continued():
             return
@@ -337,7 +350,7 @@ class RevocationJob:
         async with self._slots:
             return await work()
 
-    async def _store(self, kind: Literal["preview", "report"], number: int, page: Sequence[Frozen]) -> None:
+    async def _store(self, kind: Literal["preview", "report"], number: int, page: Sequence[FrozenModel]) -> None:
         await workflow.execute_child_workflow(StoredData.run, page, id=page_id(self._status.id, kind, number))
 
 
@@ -346,18 +359,18 @@ def _account(actor: str) -> str:
     return actor.partition(":")[2]
 
 
-def _previewed(saga: ChosenSaga, preview: SagaPreview, looks: Sequence[Look]) -> Previewed:
+def _previewed(saga: SelectedSaga, preview: SagaPreview, undo_previews: Sequence[PreviewOrError]) -> PreviewedSaga:
     """Add to a saga's preview the objects that it changes or uses, by its record and by what its tools have seen."""
     changes: list[str] = []
     uses: list[str] = []
     if saga.thread:
         # A later turn may build on an earlier one in ways that no argument shows. So the thread counts as an object.
-        changes.append(mark(["thread", saga.thread]))
-    outlooks = [look for look in looks if isinstance(look, Outlook)]
-    for source in (*saga.steps, *outlooks):
+        changes.append(short_digest(["thread", saga.thread]))
+    available = [undo_preview for undo_preview in undo_previews if isinstance(undo_preview, UndoPreview)]
+    for source in (*saga.steps, *available):
         changes += source.changes
         uses += source.uses
-    return Previewed(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
+    return PreviewedSaga(saga=saga, preview=preview, changes=tuple(changes), uses=tuple(uses))
 
 
 @workflow.defn(name="RevocationCheck")
@@ -365,55 +378,55 @@ class RevocationCheck:
     """The check that a job makes before each revocation, for a saga that is revoked without a job."""
 
     @workflow.run
-    async def run(self, saga: ChosenSaga) -> SagaPreview:
+    async def run(self, saga: SelectedSaga) -> SagaPreview:
         """Say what the saga's undos would do now."""
-        return await _judge_now(saga)
+        return await _predict_now(saga)
 
 
-async def _judge_now(saga: ChosenSaga, *, retry_until: datetime | None = None) -> SagaPreview:
+async def _predict_now(saga: SelectedSaga, *, retry_until: datetime | None = None) -> SagaPreview:
     """Say what a saga's undos would do if they were the next to run."""
-    return Forecaster().judge(saga, await _look_at(saga, retry_until))
+    return RevocationPredictor().predict(saga, await _preview_undos(saga, retry_until))
 
 
-async def _look_at(saga: ChosenSaga, retry_until: datetime | None = None) -> list[Look]:
-    return [await _look_at_step(saga, step, retry_until) for step in saga.steps]
+async def _preview_undos(saga: SelectedSaga, retry_until: datetime | None = None) -> list[PreviewOrError]:
+    return [await _preview_undo(saga, step, retry_until) for step in saga.steps]
 
 
-async def _look_at_step(saga: ChosenSaga, step: ChosenStep, retry_until: datetime | None) -> Look:
+async def _preview_undo(saga: SelectedSaga, step: SelectedStep, retry_until: datetime | None) -> PreviewOrError:
     """Ask a step's tool what its undo would find now. Return the reason as a text if the tool can't be asked."""
     if step.undo is None:
-        # The step is irreversible, so there is nothing to look at.
-        return Outlook()
+        # The step is irreversible, so there is nothing to preview.
+        return UndoPreview()
     is_own_queue = saga.task_queue == workflow.info().task_queue
-    look = partial(
+    run_preview = partial(
         workflow.execute_activity,
         preview_name(step.tool),
         PreviewInput(tool=step.tool, saga_id=saga.id, execution=saga.execution, step_no=step.no),
-        result_type=Outlook,
+        result_type=UndoPreview,
         summary=f"step {step.no} of {saga.id}",
         task_queue=saga.task_queue,
-        # This job's own queue has a worker. Another application's may have none, and the look would wait forever.
+        # This job's own queue has a worker. Another application's may have none, and the preview would wait forever.
         schedule_to_start_timeout=None if is_own_queue else _WORKER_WITHIN,
         start_to_close_timeout=CALL_TIMEOUT + MAX_RATE_WAIT,
-        retry_policy=_LOOKS,
+        retry_policy=_PREVIEW_RETRIES,
     )
 
-    async def look_if_served() -> Look:
+    async def preview_if_served() -> PreviewOrError:
         try:
-            return await despite_late_heartbeats(look)
+            return await despite_late_heartbeats(run_preview)
         except ActivityError as error:
             if not was_not_taken(error):
                 raise
             return "no worker of its application is running"
 
     try:
-        return await despite_outage(look_if_served, retry_until - workflow.now() if retry_until else timedelta())
+        return await despite_outage(preview_if_served, retry_until - workflow.now() if retry_until else timedelta())
     except ActivityError as error:
         return _failure_of(error)
 
 
 def _failure_of(error: ActivityError) -> str:
-    """Say why a look or a revocation has failed, as the note of a step."""
+    """Say why a preview or a revocation failed, as the note of a step."""
     cause = error.cause
     if isinstance(cause, ApplicationError) and cause.type in {REFUSED, NotRevocable.__name__}:
         return for_developer("it was refused", as_one_line(without_detail(cause.message)))
@@ -423,14 +436,14 @@ def _failure_of(error: ActivityError) -> str:
 async def _read(name: str, args: Sequence[object], result_type: type[T]) -> T:
     """Run an activity that only reads. If that keeps failing, as for a record that was edited, the job fails."""
     return await workflow.execute_activity(
-        name, args=args, result_type=result_type, start_to_close_timeout=CALL_TIMEOUT, retry_policy=_READS
+        name, args=args, result_type=result_type, start_to_close_timeout=CALL_TIMEOUT, retry_policy=_READ_RETRIES
     )
 
 
 @activity.defn(name=_READ_PREVIEW)
-async def read_preview(workflow_id: str) -> list[Previewed]:
+async def read_preview(workflow_id: str) -> list[PreviewedSaga]:
     """Read a stored page of a preview."""
-    return await read_start_input(activity.client(), workflow_id, list[Previewed])
+    return await read_start_input(activity.client(), workflow_id, list[PreviewedSaga])
 
 
 @activity.defn(name=_COUNT_WORKERS)
@@ -440,7 +453,7 @@ async def count_own_workers() -> int:
 
 
 @activity.defn(name="countermand.revoke_chosen")
-async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str) -> SagaState:
+async def revoke_chosen(saga_id: str, execution: str, why: RevocationTrigger, reason: str) -> SagaState:
     """Revoke a saga, or wait for the revocation that has begun."""
     async with heartbeats():
         try:
@@ -449,7 +462,7 @@ async def revoke_chosen(saga_id: str, execution: str, why: Revoked, reason: str)
         except NotRevocable as error:
             raise ApplicationError(str(error), type=NotRevocable.__name__, non_retryable=True) from None
 
-        # While an undo is retried or checked again, it and those of older sagas would take each other for conflicts.
+        # While an undo is retried or rechecked, it and those of older sagas would take each other for conflicts.
         state = report.state
         residuals = report.residuals
         deadline = datetime.now(UTC) + _OUTAGE_TIMEOUT

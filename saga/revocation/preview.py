@@ -1,14 +1,13 @@
-"""Predicts what the undos of chosen sagas will do, from what their tools see now.
+"""Predicts what the undos of selected sagas will do, from what their tools see now.
 
-An undo finds what the undos before it have left. Say two chosen sagas have set a title from "a" to "b", and then to
+An undo finds what the undos before it have left. Say two selected sagas have set a title from "a" to "b", and then to
 "c". The older one now sees "c", which looks like a conflict. But the newer one is undone first, and leaves "b". So
-sagas are judged in the order of their undos, and a ``Forecast`` keeps what the undos so far will have done.
+sagas are evaluated in the order of their undos, and a ``ProjectedState`` keeps what the undos so far will have done.
 
-A forecast is no evidence. The job looks at every saga again, once the newer ones are undone.
+A projection can be wrong, so the job previews every saga again, once the newer ones are undone.
 
-A *look* is what a step's tool sees now (``Outlook``). It has a *cell* for each field that the call has changed, with
-three digests: the value before the call (``old``), after it (``ours``), and now (``current``). An *obstacle* is any
-other reason why the undo would stop. A *mark* is a digest that identifies an object.
+A step's ``UndoPreview`` has three digests for each field that the call changed: the value before the call (``old``),
+after it (``ours``), and now (``current``). Objects are identified by digests too.
 """
 
 from collections import ChainMap, Counter
@@ -18,24 +17,24 @@ from enum import StrEnum
 
 from pydantic import Field
 
-from countermand.saga.model.conflicts import Difference
-from countermand.saga.model.outlook import Cell, Outlook, value_mark
+from countermand.saga.model.changed_values import ChangedValue, UndoPreview, value_digest
+from countermand.saga.model.conflicts import FieldDifference
+from countermand.saga.model.exception_formatting import as_title, without_detail
 from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Frozen, Text
-from countermand.saga.model.wording import as_title, without_detail
-from countermand.saga.revocation.selection import ChosenSaga, ChosenStep
+from countermand.saga.model.types import FrozenModel, Text
+from countermand.saga.revocation.selection import SelectedSaga, SelectedStep
 
-_REMEMBERED = 10_000
-"""The most cells, and the most objects, in a forecast. Beyond that, a preview may show a conflict that is none."""
+_MAX_PROJECTED = 10_000
+"""The most fields, and the most objects, in a projection. Beyond that, a preview may show a false conflict."""
 
 _MOST_SHOWN = 10
 
-_CANNOT_LOOK = "its tool can't look for a later change"
+_NO_PREVIEW = "its tool can't look for a later change"
 _AFTER_OTHERS = "it can only be checked once later steps on the same object are undone"
 
 
-class Prospect(StrEnum):
+class ExpectedOutcome(StrEnum):
     """What a revocation will do to a step.
 
     Attributes:
@@ -43,7 +42,7 @@ class Prospect(StrEnum):
         UNCHECKED: Its undo will run, but its tool could not look for later changes, or not yet.
         CONFLICT: A person, or a saga that is not undone, has changed the same thing since.
         IRREVERSIBLE: It stays in effect.
-        UNAVAILABLE: Its tool is gone, or its provider has not answered.
+        UNAVAILABLE: Its tool is gone, or its provider did not respond.
         GONE: It is undone already.
     """
 
@@ -56,22 +55,22 @@ class Prospect(StrEnum):
 
 
 _IN_WORDS = {
-    Prospect.UNDO: "will be undone",
-    Prospect.UNCHECKED: "will be undone, unchecked",
-    Prospect.CONFLICT: "conflicts with a later change",
-    Prospect.IRREVERSIBLE: "can't be undone",
-    Prospect.UNAVAILABLE: "can't be undone now",
-    Prospect.GONE: "is undone already",
+    ExpectedOutcome.UNDO: "will be undone",
+    ExpectedOutcome.UNCHECKED: "will be undone, unchecked",
+    ExpectedOutcome.CONFLICT: "conflicts with a later change",
+    ExpectedOutcome.IRREVERSIBLE: "can't be undone",
+    ExpectedOutcome.UNAVAILABLE: "can't be undone now",
+    ExpectedOutcome.GONE: "is undone already",
 }
 
-FINE = frozenset({Prospect.UNDO, Prospect.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
+FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
 
-_OF_SAGA = (Prospect.CONFLICT, Prospect.UNAVAILABLE, Prospect.UNDO, Prospect.IRREVERSIBLE)
+_OF_SAGA = (ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE, ExpectedOutcome.UNDO, ExpectedOutcome.IRREVERSIBLE)
 """A saga has the first of these that one of its steps has. So one conflict leaves the whole saga alone."""
 
 
-class StepPreview(Frozen):
+class StepPreview(FrozenModel):
     """What a revocation will do to one step.
 
     Attributes:
@@ -84,14 +83,14 @@ class StepPreview(Frozen):
 
     no: int
     call: Text
-    prospect: Prospect
+    prospect: ExpectedOutcome
     note: Text = ""
-    values: tuple[Difference, ...] = ()
+    values: tuple[FieldDifference, ...] = ()
 
     @property
     def may_depend_on_others(self) -> bool:
-        """Whether the undos of newer sagas may change its prospect."""
-        return self.prospect in {Prospect.CONFLICT, Prospect.GONE} or self.note == _AFTER_OTHERS
+        """Whether the undos of newer sagas may change its expected outcome."""
+        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _AFTER_OTHERS
 
     @property
     def title(self) -> str:
@@ -101,15 +100,15 @@ class StepPreview(Frozen):
     @property
     def for_customer(self) -> str:
         """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
-        prospect = Prospect.UNDO if self.prospect is Prospect.UNCHECKED else self.prospect
-        return f"{self.title}: {_IN_WORDS[prospect]}"
+        expected = ExpectedOutcome.UNDO if self.prospect is ExpectedOutcome.UNCHECKED else self.prospect
+        return f"{self.title}: {_IN_WORDS[expected]}"
 
     def __str__(self) -> str:
         note = f" ({self.note})" if self.note else ""
         return f"{self.call} {_IN_WORDS[self.prospect]}{note}"
 
 
-class SagaPreview(Frozen):
+class SagaPreview(FrozenModel):
     """A saga in a preview, or in the report of its job.
 
     Attributes:
@@ -129,15 +128,15 @@ class SagaPreview(Frozen):
     state: SagaState | None = None
 
     @property
-    def prospect(self) -> Prospect:
-        """The prospect of the saga as a whole. Only a saga with ``UNDO`` is revoked."""
+    def prospect(self) -> ExpectedOutcome:
+        """The expected outcome of the saga as a whole. Only a saga with ``UNDO`` is revoked."""
         of_steps = {step.prospect for step in self.steps}
-        if Prospect.UNCHECKED in of_steps:
-            of_steps.add(Prospect.UNDO)
-        for prospect in _OF_SAGA:
-            if prospect in of_steps:
-                return prospect
-        return Prospect.GONE
+        if ExpectedOutcome.UNCHECKED in of_steps:
+            of_steps.add(ExpectedOutcome.UNDO)
+        for expected in _OF_SAGA:
+            if expected in of_steps:
+                return expected
+        return ExpectedOutcome.GONE
 
     @property
     def outcome(self) -> str:
@@ -152,10 +151,10 @@ class SagaPreview(Frozen):
     @property
     def deciding_steps(self) -> tuple[StepPreview, ...]:
         """The steps to show: all of them, or if the saga is left whole, only those that are the reason."""
-        prospect = self.prospect
-        if prospect not in {Prospect.CONFLICT, Prospect.UNAVAILABLE}:
+        expected = self.prospect
+        if expected not in {ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE}:
             return self.steps
-        return tuple(step for step in self.steps if step.prospect is prospect)
+        return tuple(step for step in self.steps if step.prospect is expected)
 
     def for_customer(self) -> "SagaPreview":
         """A copy without other people's values, and without the text of errors."""
@@ -163,17 +162,17 @@ class SagaPreview(Frozen):
         return self.model_copy(update={"steps": tuple(steps)})
 
 
-class Totals(Frozen):
+class RevocationTotals(FrozenModel):
     """The sums of a preview, or of a job so far.
 
     Attributes:
         sagas: The number of sagas by their ``outcome``.
-        steps: The number of their steps by prospect.
+        steps: The number of their steps by expected outcome.
         money: What the undos return, in minor units by currency. In a job, those of the sagas whose undos have ended.
     """
 
     sagas: dict[str, int] = Field(default_factory=dict[str, int])
-    steps: dict[Prospect, int] = Field(default_factory=dict[Prospect, int])
+    steps: dict[ExpectedOutcome, int] = Field(default_factory=dict[ExpectedOutcome, int])
     money: dict[str, int] = Field(default_factory=dict[str, int])
 
     @property
@@ -186,23 +185,23 @@ class Totals(Frozen):
         """The money, for people."""
         return [in_major_units(amount, currency) for currency, amount in sorted(self.money.items()) if amount]
 
-    def plus(self, saga: SagaPreview) -> "Totals":
+    def plus(self, saga: SagaPreview) -> "RevocationTotals":
         """The totals with one more saga."""
         money = Counter(self.money)
-        if saga.outcome in {Prospect.UNDO, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
+        if saga.outcome in {ExpectedOutcome.UNDO, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
             money.update(saga.money)
-        return Totals(
+        return RevocationTotals(
             sagas=Counter(self.sagas) + Counter([saga.outcome]),
             steps=Counter(self.steps) + Counter(step.prospect for step in saga.steps),
             money=money,
         )
 
 
-class Forecast(Frozen):
+class ProjectedState(FrozenModel):
     """What the undos so far will have done.
 
     Attributes:
-        values: The value that each cell will have.
+        values: The value that each field will have.
         touched: The objects that those steps have changed or used, the latest one last.
     """
 
@@ -210,128 +209,139 @@ class Forecast(Frozen):
     touched: tuple[str, ...] = ()
 
 
-Look = Outlook | str
+PreviewOrError = UndoPreview | str
 """What a step's tool has seen, or why it could not be asked."""
 
 
 @dataclass
-class _Undone:
-    """What some undos will have done: a ``Forecast`` in a form that can grow. ``touched`` is an ordered set."""
+class _MutableProjectedState:
+    """What some undos will have done: a ``ProjectedState`` in a form that can grow. ``touched`` is an ordered set."""
 
     values: MutableMapping[str, str]
     touched: MutableMapping[str, None]
 
-    def add_step(self, step: ChosenStep, look: Outlook) -> None:
-        for cell in look.cells:
-            self.values[cell.id] = cell.old
-            self.touched[cell.ours] = None
-        for mark in (*step.changes, *step.uses, *look.changes, *look.uses):
+    def add_step(self, step: SelectedStep, undo_preview: UndoPreview) -> None:
+        for change in undo_preview.cells:
+            self.values[change.id] = change.old
+            self.touched[change.ours] = None
+        for mark in (*step.changes, *step.uses, *undo_preview.changes, *undo_preview.uses):
             self.touched[mark] = None
 
-    def value_of(self, cell: Cell) -> str:
-        """The value that an undo will find in a cell: what these undos leave there, or else today's."""
-        # A cell that still has its call's value needs no forecast, which may be that of another object with this id.
-        return cell.current if cell.current == cell.ours else self.values.get(cell.id, cell.current)
+    def value_of(self, change: ChangedValue) -> str:
+        """The value that an undo will find in a field: what these undos leave there, or else today's."""
+        # A field that still has its call's value needs no projection, which may be that of another object with this id.
+        return change.current if change.current == change.ours else self.values.get(change.id, change.current)
 
-    def may_have_set(self, cell: Cell) -> bool:
+    def may_have_set(self, change: ChangedValue) -> bool:
         """Whether the value that an undo will find may be that of one of these steps, as of a bulk update."""
-        if cell.id in self.values:
-            return self.values[cell.id] in self.touched
-        return value_mark(cell.shown.current) in self.touched
+        if change.id in self.values:
+            return self.values[change.id] in self.touched
+        return value_digest(change.shown.current) in self.touched
 
 
-class Forecaster:
-    """Judges sagas in the order of their undos."""
+class RevocationPredictor:
+    """Evaluates sagas in the order of their undos."""
 
-    def __init__(self, earlier: Forecast | None = None) -> None:
-        earlier = earlier or Forecast()
+    def __init__(self, earlier: ProjectedState | None = None) -> None:
+        earlier = earlier or ProjectedState()
         self._values = dict(earlier.values)
         self._touched = dict.fromkeys(earlier.touched)
 
     @property
-    def forecast(self) -> Forecast:
+    def projected_state(self) -> ProjectedState:
         """What the sagas so far will have undone, for the next page. If that is too much, only its end is kept."""
-        values = list(self._values.items())[-_REMEMBERED:]
-        touched = tuple(self._touched)[-_REMEMBERED:]
-        return Forecast(values=dict(values), touched=touched)
+        values = list(self._values.items())[-_MAX_PROJECTED:]
+        touched = tuple(self._touched)[-_MAX_PROJECTED:]
+        return ProjectedState(values=dict(values), touched=touched)
 
-    def judge(self, saga: ChosenSaga, looks: Sequence[Look]) -> SagaPreview:
-        """Preview a saga, given a look at each of its steps. If it will be undone, later judgements assume that."""
+    def predict(self, saga: SelectedSaga, undo_previews: Sequence[PreviewOrError]) -> SagaPreview:
+        """Preview a saga, given each step's undo preview. If it will be undone, later predictions assume that."""
         # This saga's undos are kept apart at first, because a conflict at any step means that none of them runs.
         own_values: dict[str, str] = {}
         own_touched: dict[str, None] = {}
-        undone = _Undone(ChainMap(own_values, self._values), ChainMap(own_touched, self._touched))
+        undone = _MutableProjectedState(ChainMap(own_values, self._values), ChainMap(own_touched, self._touched))
         steps: list[StepPreview] = []
-        for step, look in zip(saga.steps, looks, strict=True):
-            judged = self._judge_step(step, look, undone)
-            steps.append(judged)
-            if isinstance(look, Outlook) and judged.prospect in {Prospect.UNDO, Prospect.UNCHECKED}:
-                undone.add_step(step, look)
+        for step, undo_preview in zip(saga.steps, undo_previews, strict=True):
+            predicted = self._predict_step(step, undo_preview, undone)
+            steps.append(predicted)
+            if isinstance(undo_preview, UndoPreview) and predicted.prospect in {
+                ExpectedOutcome.UNDO,
+                ExpectedOutcome.UNCHECKED,
+            }:
+                undone.add_step(step, undo_preview)
 
         preview = SagaPreview(id=saga.id, user=saga.user, summary=saga.summary, money=saga.money, steps=tuple(steps))
-        if preview.prospect is Prospect.UNDO:
+        if preview.prospect is ExpectedOutcome.UNDO:
             self._values.update(own_values)
             self._touched.update(own_touched)
         return preview
 
-    def _judge_step(self, step: ChosenStep, look: Look, undone: _Undone) -> StepPreview:
+    def _predict_step(
+        self, step: SelectedStep, undo_preview: PreviewOrError, undone: _MutableProjectedState
+    ) -> StepPreview:
         """Predict a step's undo, which runs after those of newer sagas and of its own saga's later steps."""
         if step.undo is None:
-            return _preview(step, Prospect.IRREVERSIBLE)
-        if isinstance(look, str):
-            return _preview(step, Prospect.UNAVAILABLE, note=look)
+            return _preview(step, ExpectedOutcome.IRREVERSIBLE)
+        if isinstance(undo_preview, str):
+            return _preview(step, ExpectedOutcome.UNAVAILABLE, note=undo_preview)
 
-        found = {cell.id: undone.value_of(cell) for cell in look.cells}
-        to_restore = [cell for cell in look.cells if found[cell.id] != cell.old]
-        follows_another = _is_work_of_later_steps(look, {mark for mark in look.changes if mark in undone.touched})
+        found = {change.id: undone.value_of(change) for change in undo_preview.cells}
+        to_restore = [change for change in undo_preview.cells if found[change.id] != change.old]
+        follows_another = _is_work_of_later_steps(
+            undo_preview, {mark for mark in undo_preview.changes if mark in undone.touched}
+        )
 
-        if changed := [cell for cell in to_restore if found[cell.id] != cell.ours]:
-            if all(undone.may_have_set(cell) for cell in changed):
-                return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS)
-            return _preview(step, Prospect.CONFLICT, values=[cell.shown for cell in changed])
+        if changed := [change for change in to_restore if found[change.id] != change.ours]:
+            if all(undone.may_have_set(change) for change in changed):
+                return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
+            return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
-        if look.obstacle and not follows_another:
-            return _preview(step, Prospect.CONFLICT, note=look.obstacle, values=look.differences)
-        return _judge_without_conflict(step, look, [cell.shown for cell in to_restore], follows_another=follows_another)
+        if undo_preview.obstacle and not follows_another:
+            return _preview(step, ExpectedOutcome.CONFLICT, note=undo_preview.obstacle, values=undo_preview.differences)
+        return _predict_without_conflict(
+            step, undo_preview, [change.shown for change in to_restore], follows_another=follows_another
+        )
 
 
-def _is_work_of_later_steps(look: Outlook, touched: set[str]) -> bool:
-    """Whether later steps may have made what a look has found. ``touched`` has those of its marks that they share.
+def _is_work_of_later_steps(undo_preview: UndoPreview, touched: set[str]) -> bool:
+    """Whether later steps may explain what a preview found. ``touched`` has the digests that they share with it.
 
     That is so if one of them names the same object, or if they have set every value that differs. This is only a
-    forecast: the undo compares the values itself.
+    projection: the undo compares the values itself.
     """
-    values = {value_mark(each.current) for each in look.differences}
+    values = {value_digest(each.current) for each in undo_preview.differences}
     shares_an_object = bool(touched - values)
     has_only_their_values = bool(values) and values <= touched
     return shares_an_object or has_only_their_values
 
 
-def _judge_without_conflict(
-    step: ChosenStep, look: Outlook, to_restore: Sequence[Difference], *, follows_another: bool
+def _predict_without_conflict(
+    step: SelectedStep, undo_preview: UndoPreview, to_restore: Sequence[FieldDifference], *, follows_another: bool
 ) -> StepPreview:
     """Predict the undo of a step for which no conflict is known: it is unchecked, unnecessary, or will succeed.
 
     Args:
         step: The step.
-        look: What the step's tool sees now.
+        undo_preview: What the step's tool sees now.
         to_restore: The values that the undo will change.
         follows_another: Whether another undo runs first, and affects an object that this one changes.
     """
-    if not look.has_looked:
-        return _preview(step, Prospect.UNCHECKED, note=_CANNOT_LOOK, values=to_restore)
-    # Its probe no longer finds the effect, as after an undo by hand, or each cell has its old value already.
-    is_gone = look.is_gone or (bool(look.cells) and not to_restore)
-    # The forecast knows what other undos leave in cells. It can't predict anything else that a tool looks at, nor an
+    if not undo_preview.has_looked:
+        return _preview(step, ExpectedOutcome.UNCHECKED, note=_NO_PREVIEW, values=to_restore)
+    # Its probe no longer finds the effect, as after an undo by hand, or each field has its old value already.
+    is_gone = undo_preview.is_gone or (bool(undo_preview.cells) and not to_restore)
+    # The projection knows what other undos leave in fields. It can't predict anything else that a tool looks at, nor an
     # effect that they bring back: the undo of a deletion creates the object that an older call has created.
-    is_predictable = bool(look.cells) and not look.obstacle and not is_gone
+    is_predictable = bool(undo_preview.cells) and not undo_preview.obstacle and not is_gone
     if follows_another and not is_predictable:
-        return _preview(step, Prospect.UNCHECKED, note=_AFTER_OTHERS, values=to_restore)
+        return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS, values=to_restore)
     if is_gone:
-        return _preview(step, Prospect.GONE)
+        return _preview(step, ExpectedOutcome.GONE)
     # Without values to show, the note says what the undo does.
-    return _preview(step, Prospect.UNDO, note="" if look.cells else step.undo or "", values=to_restore)
+    return _preview(step, ExpectedOutcome.UNDO, note="" if undo_preview.cells else step.undo or "", values=to_restore)
 
 
-def _preview(step: ChosenStep, prospect: Prospect, *, note: str = "", values: Sequence[Difference] = ()) -> StepPreview:
-    return StepPreview(no=step.no, call=step.call, prospect=prospect, note=note, values=tuple(values[:_MOST_SHOWN]))
+def _preview(
+    step: SelectedStep, expected: ExpectedOutcome, *, note: str = "", values: Sequence[FieldDifference] = ()
+) -> StepPreview:
+    return StepPreview(no=step.no, call=step.call, prospect=expected, note=note, values=tuple(values[:_MOST_SHOWN]))

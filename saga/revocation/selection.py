@@ -11,16 +11,16 @@ from pydantic import AwareDatetime, Field, JsonValue, SerializerFunctionWrapHand
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionDescription
 
-from countermand.saga.history.requests import owner_in
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import owner_in
+from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
-from countermand.saga.model.outlook import mark, references_in
 from countermand.saga.model.sizes import truncated
+from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal, Text
-from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.records.lines import Filters, contents_of, ids_in, net_amounts
+from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, Principal, Text
+from countermand.saga.records.search import SagaFilters, contents_of, ids_in, net_amounts
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -33,8 +33,8 @@ _CALL_BYTES = 200
 _MOST_REFERENCES = 20
 
 
-class Selection(Filters):
-    """Which committed or kept sagas of a tenant to take back. All given filters must match.
+class Selection(SagaFilters):
+    """Which committed or kept sagas of a tenant to revoke. All given filters must match.
 
     Attributes:
         tenant: The tenant.
@@ -90,17 +90,17 @@ class Selection(Filters):
         return Principal(tenant=self.tenant)
 
 
-class Cursor(Frozen):
+class SelectionCursor(FrozenModel):
     """Where a page begins: after the saga with this id, which has ended at this time."""
 
     ended: AwareDatetime
     saga: str = ""
 
 
-class ChosenStep(Frozen):
+class SelectedStep(FrozenModel):
     """A step that is in effect. ``undo`` says how it is undone; None if it is irreversible.
 
-    ``changes`` and ``uses`` are as in ``Outlook``, as far as its record shows them.
+    ``changes`` and ``uses`` are as in ``UndoPreview``, as far as its record shows them.
     """
 
     no: int
@@ -111,7 +111,7 @@ class ChosenStep(Frozen):
     uses: tuple[str, ...]
 
 
-class ChosenSaga(Frozen):
+class SelectedSaga(FrozenModel):
     """A saga with its steps, the last one first. ``money`` is what its undos return, in minor units by currency."""
 
     id: str
@@ -122,14 +122,14 @@ class ChosenSaga(Frozen):
     money: dict[str, int]
     four_eyes: bool
     thread: str
-    steps: tuple[ChosenStep, ...]
+    steps: tuple[SelectedStep, ...]
 
 
-class Page(Frozen):
+class SelectionPage(FrozenModel):
     """Some chosen sagas. ``next`` is None after the last page."""
 
-    sagas: tuple[ChosenSaga, ...]
-    next: Cursor | None
+    sagas: tuple[SelectedSaga, ...]
+    next: SelectionCursor | None
 
 
 async def resolved(client: Client, selection: Selection) -> Selection:
@@ -167,54 +167,54 @@ def is_out_of_scope(run: WorkflowExecutionDescription | None, record: ClosedSaga
 
 
 @activity.defn(name=CHOOSE)
-async def choose_sagas(selection: Selection, cursor: Cursor) -> Page:
+async def choose_sagas(selection: Selection, cursor: SelectionCursor) -> SelectionPage:
     """Read a page of a selection."""
     return await read_page(activity.client(), selection, cursor, limit=1 if selection.last else _PAGE_SAGAS)
 
 
-async def read_page(client: Client, selection: Selection, cursor: Cursor, *, limit: int) -> Page:
+async def read_page(client: Client, selection: Selection, cursor: SelectionCursor, *, limit: int) -> SelectionPage:
     """Read up to ``limit`` sagas. Raises ``AuditError`` if a record was edited."""
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
-    places = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
-    if not places:
-        return Page(sagas=(), next=None)
+    rows = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
+    if not rows:
+        return SelectionPage(sagas=(), next=None)
 
-    sagas: list[ChosenSaga] = []
+    sagas: list[SelectedSaga] = []
     steps = 0
-    last_read = places[0]
-    for place in places:
-        last_read = place
+    last_read = rows[0]
+    for row in rows:
+        last_read = row
         # The record may have been deleted since it was listed.
-        if record := await read_closed(client, place.saga, place.execution):
-            sagas.append(chosen_saga(client, record))
+        if record := await read_closed(client, row.saga, row.execution):
+            sagas.append(selected_saga(client, record))
             steps += len(record.steps)
         if steps >= _PAGE_STEPS:
             break
 
     # If the database has returned as many sagas as were requested, it may have more.
-    is_last_page = last_read is places[-1] and len(places) < limit
-    next_page = None if is_last_page else Cursor(ended=last_read.ended, saga=last_read.saga)
-    return Page(sagas=tuple(sagas), next=next_page)
+    is_last_page = last_read is rows[-1] and len(rows) < limit
+    next_page = None if is_last_page else SelectionCursor(ended=last_read.ended, saga=last_read.saga)
+    return SelectionPage(sagas=tuple(sagas), next=next_page)
 
 
-def chosen_saga(client: Client, record: ClosedSaga) -> ChosenSaga:
+def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
     """Reduce a saga's record to what a job needs: its steps that are in effect, and how each is undone."""
     tools = tools_of(client)
     in_effect = [step for step in reversed(record.steps) if step.in_effect]
-    steps: list[ChosenStep] = []
+    steps: list[SelectedStep] = []
     undoable: list[RecordedStep] = []
     for step in in_effect:
         tool = tools.find(step.tool)
-        if tool is not None and tool.effect is Effect.IRREVERSIBLE:
-            steps.append(_chosen_step(step, undo=None))
+        if tool is not None and tool.effect is EffectKind.IRREVERSIBLE:
+            steps.append(_selected_step(step, undo=None))
             continue
         # An unknown tool counts as undoable: the worker of the saga's own queue may have a tool that this one lacks.
         undo = "" if tool is None else describe_undo(tool)
-        steps.append(_chosen_step(step, undo))
+        steps.append(_selected_step(step, undo))
         undoable.append(step)
 
-    return ChosenSaga(
+    return SelectedSaga(
         id=record.id,
         execution=record.steps[0].call.execution,
         task_queue=record.task_queue,
@@ -227,16 +227,16 @@ def chosen_saga(client: Client, record: ClosedSaga) -> ChosenSaga:
     )
 
 
-def _chosen_step(step: RecordedStep, undo: str | None) -> ChosenStep:
+def _selected_step(step: RecordedStep, undo: str | None) -> SelectedStep:
     """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name.
 
     A ``mark`` is a digest that identifies such an object, so that sagas with an object in common are undone in order.
     """
-    locked = [mark(["lock", name]) for name in step.call.locks]
+    locked = [short_digest(["lock", name]) for name in step.call.locks]
     # With the empty set, only fields that are named like ids count, and none that the tool declares to be ids.
     returned_ids: list[JsonValue] = list(ids_in(step.result, set()))
     created = list(references_in(returned_ids))[:_MOST_REFERENCES]
-    return ChosenStep(
+    return SelectedStep(
         no=step.no,
         tool=step.tool,
         call=truncated(f"{step.tool}({in_words(shown_fields(step.args))})", _CALL_BYTES),

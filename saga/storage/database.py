@@ -19,7 +19,7 @@ from countermand._files import make_private_folder
 from countermand._imports import install_command
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.masking import without_password
-from countermand.saga.storage.schema import Schema, SchemaMismatch
+from countermand.saga.storage.schema import SchemaMismatch, VersionedSchema
 
 _WRITE = "countermand_write"
 """The execution option by which a write transaction tells ``_begin_sqlite`` what it is."""
@@ -27,7 +27,7 @@ _WRITE = "countermand_write"
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
 
 
-def open_database(where: str | Path, schema: Schema, *, create: bool) -> Engine:
+def open_database(where: str | Path, schema: VersionedSchema, *, create: bool) -> Engine:
     """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also creates or migrates its tables.
 
     Raises:
@@ -72,7 +72,7 @@ def _create_engine(url: URL) -> Engine:
     return engine
 
 
-def _open_tables(engine: Engine, schema: Schema, *, create: bool) -> None:
+def _open_tables(engine: Engine, schema: VersionedSchema, *, create: bool) -> None:
     if create:
         with _write_transaction(engine, exclusive=True) as connection:
             schema.prepare(connection)

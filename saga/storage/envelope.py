@@ -1,11 +1,11 @@
-"""The envelope: the one format of the values that Countermand stores in SQL and Redis.
+"""The envelope: the encrypted format of the records, checkpoints and cache entries in SQL and Redis.
 
-Whoever can write to a database could change a value, or copy another tenant's value to a place where they can read it.
-So a value is encrypted for its place, and opens nowhere else::
+Whoever can write to a database could change a value, or copy another tenant's value to a location where they can read
+it. So a value is encrypted for its location, and opens nowhere else::
 
-    stored = envelope.seal(b"two seats", Place("acme", "context", "chat-1"))
-    envelope.open(stored, Place("acme", "context", "chat-1"))      # b"two seats"
-    envelope.open(stored, Place("globex", "context", "chat-1"))    # raises Undecodable
+    stored = envelope.seal(b"two seats", StorageLocation("acme", "context", "chat-1"))
+    envelope.open(stored, StorageLocation("acme", "context", "chat-1"))      # b"two seats"
+    envelope.open(stored, StorageLocation("globex", "context", "chat-1"))    # raises UndecodableValue
 
 Each value has a random data key of its own, and the payload key encrypts only that one. To retire a payload key,
 ``rekey`` encrypts the data key again. The content stays the same, and so do the audit log's signatures over it.
@@ -13,7 +13,7 @@ Each value has a random data key of its own, and the payload key encrypts only t
     header    the format's version (1 byte), and the payload key's id (8 bytes)
     length    that of the next part (2 bytes)
     key       the header and the data key, encrypted with the payload key
-    content   the value, compressed if it is large, in AES-256-GCM with the place as its associated data
+    content   the value, compressed if it is large, in AES-256-GCM with the location as its associated data
 
 Without a payload key, the data key is stored as it is. That reveals a damaged or moved value, but not a forged one.
 """
@@ -65,11 +65,11 @@ def key_ids_of(cipher: Cipher) -> tuple[str, ...]:
     return getattr(cipher, "key_ids", ())
 
 
-class Undecodable(CountermandError, ValueError):
+class UndecodableValue(CountermandError, ValueError):
     """A stored value was changed or moved, or needs a key or a version of Countermand that this process lacks."""
 
 
-class Place(NamedTuple):
+class StorageLocation(NamedTuple):
     """Where a value is stored: for which tenant, as what kind of value, and under which key.
 
     ``tenant`` is empty if the ``key`` is unique among all tenants.
@@ -80,15 +80,15 @@ class Place(NamedTuple):
     key: str | tuple[str | int | None, ...]
 
 
-class _Parts(NamedTuple):
+class _EnvelopeParts(NamedTuple):
     header: bytes
     wrapped_key: bytes
     content: bytes
 
 
 @dataclass(frozen=True)
-class Envelope:
-    """Seals values for their places, and opens them there. Sizes are in bytes of the plain value.
+class EnvelopeCodec:
+    """Seals values for their locations, and opens them there. Sizes are in bytes of the plain value.
 
     Args:
         cipher: The payload keys; None stores values that anyone can read and forge.
@@ -116,27 +116,27 @@ class Envelope:
         """An upper bound of a sealed value's size. Random data grows by less than a hundredth when it is compressed."""
         return self.max_bytes + self.max_bytes // 100 + _MAX_OVERHEAD
 
-    def seal(self, plain: bytes, place: Place) -> bytes:
+    def seal(self, plain: bytes, location: StorageLocation) -> bytes:
         """Return the stored form of a value."""
         packed = self._pack(plain)
         data_key = os.urandom(_DATA_KEY_BYTES)
-        content = AESGCM(data_key).encrypt(_NONCE, packed, _associated_data(place))
+        content = AESGCM(data_key).encrypt(_NONCE, packed, _associated_data(location))
         return self._wrap(data_key) + content
 
-    def open(self, stored: object, place: Place) -> bytes:
-        """Return the value that was sealed for this place. Raises ``Undecodable`` for anything else."""
+    def open(self, stored: object, location: StorageLocation) -> bytes:
+        """Return the value that was sealed for this location. Raises ``UndecodableValue`` for anything else."""
         parts = _split(stored)
         data_key = self._unwrap(parts)
         try:
-            packed = AESGCM(data_key).decrypt(_NONCE, parts.content, _associated_data(place))
+            packed = AESGCM(data_key).decrypt(_NONCE, parts.content, _associated_data(location))
         except InvalidTag:
-            raise Undecodable(
-                f"a stored {place.kind} was changed, or copied from another place, so it is not used"
+            raise UndecodableValue(
+                f"a stored {location.kind} was changed, or copied from another place, so it is not used"
             ) from None
         return self._unpack(packed)
 
     def rekey(self, stored: object) -> bytes:
-        """Return a sealed value that needs only the current payload key. Raises ``Undecodable``."""
+        """Return a sealed value that needs only the current payload key. Raises ``UndecodableValue``."""
         parts = _split(stored)
         return self._wrap(self._unwrap(parts)) + parts.content
 
@@ -148,34 +148,34 @@ class Envelope:
             wrapped = self.cipher.encrypt(wrapped)
         return header + len(wrapped).to_bytes(_LENGTH_BYTES) + wrapped
 
-    def _unwrap(self, parts: _Parts) -> bytes:
+    def _unwrap(self, parts: _EnvelopeParts) -> bytes:
         """Return a value's data key, and check that the header in plain text equals its encrypted copy."""
         is_plain = parts.header == _header_of(NO_KEY)
         unwrapped = self._accepted_without_key(parts) if is_plain else self._decrypted(parts)
         header = unwrapped[:HEADER_BYTES]
         data_key = unwrapped[HEADER_BYTES:]
         if header != parts.header or len(data_key) != _DATA_KEY_BYTES:
-            raise Undecodable("a stored value's header was changed, so the value is not used")
+            raise UndecodableValue("a stored value's header was changed, so the value is not used")
         return data_key
 
-    def _accepted_without_key(self, parts: _Parts) -> bytes:
+    def _accepted_without_key(self, parts: _EnvelopeParts) -> bytes:
         """Return an unencrypted data key. A process with a payload key refuses it, since anyone could have made it."""
         if self.cipher is not None and not self.accept_plain:
-            raise Undecodable(
+            raise UndecodableValue(
                 "a stored value is not encrypted, so it is not used: if it is from before the key was set, set "
                 "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS=true, and run 'countermand admin rekey'"
             )
         return parts.wrapped_key
 
-    def _decrypted(self, parts: _Parts) -> bytes:
+    def _decrypted(self, parts: _EnvelopeParts) -> bytes:
         needs_key = f"a stored value needs the key {key_id_in(parts.header)!r}: add it to COUNTERMAND_PAYLOAD_KEY"
         if self.cipher is None:
-            raise Undecodable(needs_key)
+            raise UndecodableValue(needs_key)
         try:
             return self.cipher.decrypt(parts.wrapped_key)
         except Exception as error:
             # A custom cipher may raise anything.
-            raise Undecodable(f"{needs_key}; if it is there, the value was changed") from error
+            raise UndecodableValue(f"{needs_key}; if it is there, the value was changed") from error
 
     def _pack(self, plain: bytes) -> bytes:
         """Compress a large value, and prefix any value with a byte that says whether it is compressed."""
@@ -189,9 +189,9 @@ class Envelope:
         if marker == _ZLIB:
             plain = self._inflate(plain)
         elif marker != _PLAIN:
-            raise Undecodable("a stored value has an unknown compression")
+            raise UndecodableValue("a stored value has an unknown compression")
         if len(plain) > self.max_bytes:
-            raise Undecodable(f"a stored value has more than {self.max_bytes:,} bytes")
+            raise UndecodableValue(f"a stored value has more than {self.max_bytes:,} bytes")
         return plain
 
     def _inflate(self, compressed: bytes) -> bytes:
@@ -200,10 +200,10 @@ class Envelope:
             # With a limit, because a few bytes can expand to gigabytes.
             plain = inflater.decompress(compressed, self.max_bytes + 1)
         except zlib.error as error:
-            raise Undecodable("a stored value can't be decompressed") from error
+            raise UndecodableValue("a stored value can't be decompressed") from error
         # Either the input has ended too early, or the output has reached the limit.
         if not inflater.eof:
-            raise Undecodable(f"a stored value is cut off, or has more than {self.max_bytes:,} bytes")
+            raise UndecodableValue(f"a stored value is cut off, or has more than {self.max_bytes:,} bytes")
         return plain
 
 
@@ -211,7 +211,7 @@ def content_of(stored: object) -> bytes:
     """The part of a sealed value that ``rekey`` leaves as it is; empty for anything that is not a sealed value."""
     try:
         return _split(stored).content
-    except Undecodable:
+    except UndecodableValue:
         return b""
 
 
@@ -224,19 +224,19 @@ def _header_of(key_id: str) -> bytes:
     return _VERSION + key_id.encode()[:_KEY_ID_BYTES].ljust(_KEY_ID_BYTES)
 
 
-def _associated_data(place: Place) -> bytes:
+def _associated_data(location: StorageLocation) -> bytes:
     # A key comes from the columns of a row, and an edited row may have values of any type.
-    return json.dumps(place, default=repr).encode()
+    return json.dumps(location, default=repr).encode()
 
 
-def _split(stored: object) -> _Parts:
+def _split(stored: object) -> _EnvelopeParts:
     key_start = HEADER_BYTES + _LENGTH_BYTES
     if not isinstance(stored, bytes) or len(stored) < key_start:
-        raise Undecodable("a stored value is not in Countermand's format, so it is not used")
+        raise UndecodableValue("a stored value is not in Countermand's format, so it is not used")
     if not stored.startswith(_VERSION):
-        raise Undecodable(
+        raise UndecodableValue(
             f"a stored value has the format {stored[0]}, and this version of Countermand reads only {_VERSION[0]}: "
             "upgrade it; if no newer version has run, the value was changed"
         )
     key_end = key_start + int.from_bytes(stored[HEADER_BYTES:key_start])
-    return _Parts(stored[:HEADER_BYTES], stored[key_start:key_end], stored[key_end:])
+    return _EnvelopeParts(stored[:HEADER_BYTES], stored[key_start:key_end], stored[key_end:])

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement, Connection, Engine, LargeBinary, RowMappin
 from sqlalchemy.orm import InstrumentedAttribute
 
 from countermand.saga.storage.database import reading, truncate_journal, writing
-from countermand.saga.storage.envelope import HEADER_BYTES, Envelope, Undecodable, key_id_in
+from countermand.saga.storage.envelope import HEADER_BYTES, EnvelopeCodec, UndecodableValue, key_id_in
 
 _AT_ONCE = 100
 """Values for each transaction. They are few, because on SQLite a transaction blocks the workers' writes."""
@@ -17,7 +17,7 @@ _AT_ONCE = 100
 Column = InstrumentedAttribute[bytes]
 
 
-class Rekeyed(NamedTuple):
+class RekeyCounts(NamedTuple):
     """How many values of a batch now have the current key, and how many could not be opened."""
 
     values: int
@@ -25,7 +25,7 @@ class Rekeyed(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SealedColumns:
+class EncryptedColumns:
     """The columns of a database whose values are envelopes."""
 
     engine: Engine
@@ -42,7 +42,7 @@ class SealedColumns:
                     counts[key_id_in(header)] += values
         return counts
 
-    def rekey(self, envelope: Envelope) -> Iterator[Rekeyed]:
+    def rekey(self, envelope: EnvelopeCodec) -> Iterator[RekeyCounts]:
         """Give each value the envelope's current key, in batches. It can be interrupted and repeated."""
         for column in self.columns:
             primary_key = column.class_.__table__.primary_key
@@ -62,7 +62,9 @@ def _header_in(column: Column) -> ColumnElement[bytes]:
     return func.substr(column, 1, HEADER_BYTES, type_=LargeBinary)
 
 
-def _rekey_rows(column: Column, rows: Sequence[RowMapping], envelope: Envelope, connection: Connection) -> Rekeyed:
+def _rekey_rows(
+    column: Column, rows: Sequence[RowMapping], envelope: EnvelopeCodec, connection: Connection
+) -> RekeyCounts:
     """Give a column's values the current key, in the rows with these primary keys."""
     values = 0
     unreadable = 0
@@ -74,9 +76,9 @@ def _rekey_rows(column: Column, rows: Sequence[RowMapping], envelope: Envelope, 
             continue
         try:
             rekeyed = envelope.rekey(stored)
-        except Undecodable:
+        except UndecodableValue:
             unreadable += 1
             continue
         connection.execute(update(column.class_.__table__).filter_by(**primary_key).values({column.key: rekeyed}))
         values += 1
-    return Rekeyed(values, unreadable)
+    return RekeyCounts(values, unreadable)

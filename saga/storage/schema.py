@@ -21,7 +21,7 @@ class SchemaMismatch(CountermandError):
     """A database has another version of Countermand's tables than this program needs."""
 
 
-class Schema:
+class VersionedSchema:
     """Tables that have one version. Several schemas may share a database.
 
     Args:

@@ -27,7 +27,7 @@ OUTAGE_SECONDS = LEASE_SECONDS = 30
 DRAINAGE_SECONDS = 20
 LONGEST_TURN_SECONDS = 45
 """It includes the restart of the page."""
-SWARM = 100
+BATCH = 100
 GUIDE = (ROOT / "docs" / "guides" / "backups.md").read_text("utf-8")
 
 
@@ -73,9 +73,9 @@ async def has_receipts(stack: Stack, saga: str) -> bool:
     return [receipt["problems"] for receipt in (await stack.api(f"audit/{saga}"))["receipts"]] == [[]]
 
 
-async def test_a_release_under_a_swarm_rolls_no_order_back(stack: Stack) -> None:
+async def test_a_release_under_a_batch_rolls_no_order_back(stack: Stack) -> None:
     stack.edit('RELEASE = "first"', 'RELEASE = "second"')
-    cities = [f"Town{number:03}" for number in range(SWARM)]
+    cities = [f"Town{number:03}" for number in range(BATCH)]
     lines = "\n".join(json.dumps({"text": city}) for city in cities)
     old = stack.workers()
 
@@ -89,7 +89,7 @@ async def test_a_release_under_a_swarm_rolls_no_order_back(stack: Stack) -> None
 
     async def has_ended() -> bool:
         running = [(await stack.api(f"sagas?state={state}"))["sagas"] for state in ("open", "compensating")]
-        return len({call["city"] for call in await stack.calls("Town")}) == SWARM and not any(running)
+        return len({call["city"] for call in await stack.calls("Town")}) == BATCH and not any(running)
 
     await eventually(has_ended)
     rolled_back = [line["id"] for line in (await stack.api("sagas?state=compensated"))["sagas"] if "town" in line["id"]]
@@ -99,7 +99,7 @@ async def test_a_release_under_a_swarm_rolls_no_order_back(stack: Stack) -> None
     assert sorted((call["city"], call["item"]) for call in calls) == [(city, item) for city in cities for item in TRIP]
     # The batch has moved to the new build, but none of its orders has.
     assert {call["release"] for call in calls} == {"first", "second"}
-    assert len({(call["city"], call["release"]) for call in calls}) == SWARM
+    assert len({(call["city"], call["release"]) for call in calls}) == BATCH
     script = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9464/metrics').read().decode())"
     served = stack.shell(f'docker compose exec -T worker python -c "{script}"')
     assert [name for name in metrics_of_the_dashboard("temporal") if name not in served] == []

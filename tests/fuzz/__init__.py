@@ -1,1 +1,1 @@
-"""Coverage-guided fuzzers: ``make fuzz``. To add one, add a ``Target`` to ``TARGETS`` in ``targets.py``."""
+"""Coverage-guided fuzzers: ``make fuzz``. To add one, add a ``AliasTarget`` to ``TARGETS`` in ``targets.py``."""

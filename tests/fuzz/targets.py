@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import JsonValue
 
-from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
-from countermand.payloads.encryption import AesGcm
-from countermand.saga.model.cells import without_formulas
+from countermand.agents.batch.batch_file import BatchInvalid, read_batch
+from countermand.payloads.encryption import AesGcmCipher
+from countermand.saga.model.csv_escaping import without_formulas
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_file, masked_for_log, masked_json, without_password
-from countermand.saga.model.values import well_formed_texts
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.storage.envelope import Envelope, Place, Undecodable, content_of
+from countermand.saga.model.serialization import well_formed_texts
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue, content_of
 from order_desk.toolset import DEMO
 
 
@@ -102,10 +102,10 @@ def read_batch_file(data: bytes) -> None:
         read_batch(io.BytesIO(data[1:]), DEMO, name=name, encoding=encoding, prompt=prompt).model_dump_json()
 
 
-_PLACE = Place("acme", "context", ("chat-1", 3))
-_KEY = AesGcm([bytes(32)])
+_PLACE = StorageLocation("acme", "context", ("chat-1", 3))
+_KEY = AesGcmCipher([bytes(32)])
 _ENVELOPES = [
-    Envelope(cipher, accept_plain, max_bytes=2**20, compress_above=64)
+    EnvelopeCodec(cipher, accept_plain, max_bytes=2**20, compress_above=64)
     for cipher, accept_plain in ((None, False), (_KEY, False), (_KEY, True))
 ]
 _VALUES = (b"", b"two seats", b"many seats " * 20)
@@ -117,11 +117,11 @@ def open_envelope(data: bytes) -> None:
         return
     envelope = _ENVELOPES[data[0] % len(_ENVELOPES)]
     given = data[1:]
-    with suppress(Undecodable):
+    with suppress(UndecodableValue):
         assert envelope.open(given, _PLACE) in _VALUES, "a changed value has opened"
-    with suppress(Undecodable):
+    with suppress(UndecodableValue):
         assert content_of(envelope.rekey(given)) == content_of(given)
-    with suppress(Undecodable):
+    with suppress(UndecodableValue):
         envelope.open(_forged(given), _PLACE)
     if len(given) <= envelope.max_bytes:
         assert envelope.open(envelope.seal(given, _PLACE), _PLACE) == given
@@ -129,7 +129,7 @@ def open_envelope(data: bytes) -> None:
 
 def _forged(packed: bytes) -> bytes:
     """What anyone can write where there is no payload key. No mutation would get past the checksum to this content."""
-    sealed = Envelope().seal(b"", _PLACE)
+    sealed = EnvelopeCodec().seal(b"", _PLACE)
     head = sealed.removesuffix(content_of(sealed))
     return head + AESGCM(head[-32:]).encrypt(bytes(12), packed, json.dumps(_PLACE).encode())
 

@@ -7,61 +7,65 @@ from pathlib import Path
 
 import pytest
 
-from countermand.saga.model.options import ToolOptions
-from countermand.tools.decorator import EffectOptions
+from countermand.saga.model.tool_options import ToolOptions
+from countermand.tools.decorators import EffectOptions
 from tests.support.public_types import OPAQUE, annotations_of, exported, unexported_types
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
         Agent AnswerConflict Budget Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
-        Frozen Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
-        Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal Probed SagaReport
-        SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused ToolUnavailable Toolset
-        Trust UndoConflict Undone abort_transaction callback_url compensable irreversible read_only restorable
+        FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
+        Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal ProbeResult
+        SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused
+        ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
+        read_only restorable
     """,
     "countermand.agents": """
         BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware ServedGraph SharedState
         TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
-        Cipher Connection ContextCache Feed
+        Cipher ContextCache RedisConnection SessionFeed
     """,
     "countermand.saga": """
-        AuditLog CauseKind Compensation Conflict Difference NoTransaction PlannedSaga PolicyRefused SagaFailed
-        SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
+        AuditLog CauseKind CompensationStatus Conflict FieldDifference NoTransaction PlannedSaga PolicyRefused
+        SagaFailed SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """
         EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError ToolSpec derive_key
     """,
     "countermand.operations": """
-        Choice Completion Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer complete
-        decide revocation_lines revoke settled
+        AuditSigner InvalidCompletion NoSuchResidual NotRevocable ResidualAction ResidualDecision ResidualsUnresponsive
+        StepCompletion complete decide revocation_lines revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.files": "undoable",
     "countermand.tools.providers.aws": """
-        TOOLS AwsAccount Instances Launch find_launch launch list_instances terminate use_account
-        await_load_balancer balance_instances launch_instances read_host_name route_host_name
+        AwsAccount LaunchSpec LaunchedInstances TOOLS await_load_balancer balance_instances find_launch launch
+        launch_instances list_instances read_host_name route_host_name terminate use_account
     """,
     "countermand.tools.providers.mail": "TOOLS MailAccount SentMail send send_mail use_account",
     "countermand.tools.providers.stripe": """
-        TOOLS CardPayment Charge StripeAccount authorize find_authorization list_holds release use_account
-        capture_card_payment hold_card_payment
+        CardPayment ChargeRequest StripeAccount TOOLS authorize capture_card_payment find_authorization
+        hold_card_payment list_holds release use_account
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        CheckFailed Expect Fault FaultSwitch OfflineModel ScriptCall ScriptStep ScriptedModel SimulatorState acheck
-        check database_rows isolated load_model load_tools simulator_url temporal_local temporal_skipping until
+        CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
+        SimulatorState acheck check database_rows isolated load_model load_tools simulator_url temporal_local
+        temporal_skipping until
     """,
 }
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 UNEXPORTED = """
-    Application ApprovalRequest Cause ChatModel CheckReport Confirmation Conversation Decided Declared Decorator
-    EffectOptions Ending FaultOutcome JobStatus LineReport LockWait ModelCost Outcome PendingStep Phase PlanLine
-    Prospect RawCall Replacement Residual ResidualStatus Revocation Saga SagaPreview SagaTool SessionState Simulator
-    Snapshot StepPreview StepReport ThreadState ToolOptions ToolReview Totals TransactionBlock Trial Usage Used Verdict
+    ApprovalRequest BudgetUsage CallOutcome ChatModel CheckReport Conversation DeclaredTool DryRunStep EffectOptions
+    ExpectedOutcome FaultOutcome FaultTrial GraphWrapper JobConfirmation JobPhase BatchLineResult LockWait ModelCost
+    ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
+    ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
+    SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
+    TransactionBlock TurnOutcome WorkflowSaga
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

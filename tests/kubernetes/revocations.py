@@ -11,9 +11,9 @@ import httpx
 import pytest
 
 from countermand import Countermand
-from tests.integration.revocation.application import Application
-from tests.integration.revocation.machine import run_histories
-from tests.integration.revocation.stores import Fields, ObjectKey
+from tests.integration.saga.revocation.application import Application
+from tests.integration.saga.revocation.machine import run_histories
+from tests.integration.saga.revocation.stores import Fields, ObjectKey
 from tests.kubernetes.cluster import Cluster
 from tests.support.own_graphs import simulated_settings
 

@@ -10,7 +10,7 @@ import os
 
 import pytest
 
-from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.models.names import ALLOW_REQUESTS
 from order_desk.agents import desk
 from tests.support.models.desks import WHOLE_ORDERS
@@ -42,5 +42,5 @@ async def test_the_ledger_is_complete_or_empty(
         message.pretty_print()
     print(f"\n{model}: {turn.ending}; {turn.usage.get(model)}")  # noqa: T201 - the report of the run
     assert model in turn.usage, f"the model never answered: {turn.text}"
-    assert await active_kinds(saga_env) == (WHOLE_ORDER if turn.ending is Ending.COMMITTED else [])
-    assert not (failing and turn.ending.placed)
+    assert await active_kinds(saga_env) == (WHOLE_ORDER if turn.ending is TurnOutcome.COMMITTED else [])
+    assert not (failing and turn.ending.executed)

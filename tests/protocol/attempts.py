@@ -146,7 +146,7 @@ def _call(state: StepState, provider: Provider, mistake: Mistake | None) -> Iter
 
 
 def _watch(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
-    """``check_again``. A check within the window is like a first undo without a result."""
+    """``recheck_undo``. A check within the window is like a first undo without a result."""
     is_over = not state.sent and state.visible == bool(state.effects)
     if is_over or mistake is Mistake.EMPTY_CHECK_ENDS_WATCH:
         yield state._replace(phase="last check", result=False)
@@ -156,7 +156,7 @@ def _watch(state: StepState, provider: Provider, mistake: Mistake | None) -> Ite
 
 
 def _undo(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
-    """``undo_step`` and ``Step.awaits_check``."""
+    """``undo_step`` and ``SagaStep.awaits_recheck``."""
     was_visible = provider.probe and state.visible
     evidence = state.result or was_visible
     state = state._replace(found=state.found or evidence)

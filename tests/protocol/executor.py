@@ -22,14 +22,14 @@ def pivoted(run: Run, tools: tuple[Tool, ...]) -> bool:
 
 
 def may_call(run: Run, tools: tuple[Tool, ...], no: int, rules: Rules) -> bool:
-    """Whether a step may be called now: ``Saga.register`` and ``StepRunner``."""
+    """Whether a step may be called now: ``WorkflowSaga.register`` and ``StepRunner``."""
     if run.steps[no].call or not _is_open(run, tools, rules):
         return False
     return tools[no] != "irreversible" or Rule.SIBLINGS not in rules or not is_busy(run)
 
 
 def _is_open(run: Run, tools: tuple[Tool, ...], rules: Rules) -> bool:
-    """Whether the saga takes steps. After its pivot, a cancel comes too late: ``Saga._check_open``."""
+    """Whether the saga takes steps. After its pivot, a cancel comes too late: ``WorkflowSaga._check_open``."""
     cancelled = run.cancelled and Rule.CANCEL in rules and not pivoted(run, tools)
     return run.state == "open" and not cancelled
 
@@ -40,7 +40,7 @@ def is_busy(run: Run) -> bool:
 
 
 def may_commit(run: Run, tools: tuple[Tool, ...], rules: Rules) -> bool:
-    """Whether the saga may be committed: ``Saga.commit``."""
+    """Whether the saga may be committed: ``WorkflowSaga.commit``."""
     return _is_open(run, tools, rules) and not is_busy(run)
 
 

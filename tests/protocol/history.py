@@ -10,11 +10,11 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 
 from countermand.saga.execution.resets import steps_of_all_runs
-from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
-from countermand.saga.history.requests import SAGA_STATE
-from countermand.saga.history.steps import RecordedStep, decode, delivery_in, recorded_steps, scheduled_event_id
-from countermand.saga.locks.table import Answer
+from countermand.saga.history.steps import RecordedStep, completion_in, decode, recorded_steps, scheduled_event_id
+from countermand.saga.history.temporal_queries import SAGA_STATE
+from countermand.saga.locks.table import LockResponse
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
@@ -26,12 +26,12 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.pending import step_of
-from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, ProbeAnswer
 from countermand.saga.policy.daily_limits import reserve_limit
-from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput
+from countermand.saga.recovery.undo_saga import RevocationTrigger, UndoSaga, UndoSagaInput
 from tests.protocol import executor
 from tests.protocol.state import Call, Ledger, Run, RunState, Step, Tool, Undo
 from tests.protocol.trace import NotAPath, Trace
@@ -41,15 +41,19 @@ _PROBE = ".probe"
 _DRIVEN = {"ApplicationSaga", "GraphTurn"}
 """In these sagas, any call can be stopped and undone by itself."""
 
-_UNDOS: Mapping[Compensation, Undo] = {
-    Compensation.NONE: "",
-    Compensation.PENDING: "failed",
-    Compensation.FAILED: "failed",
-    Compensation.NOOP: "done",
-    Compensation.DONE: "done",
+_UNDOS: Mapping[CompensationStatus, Undo] = {
+    CompensationStatus.NONE: "",
+    CompensationStatus.PENDING: "failed",
+    CompensationStatus.FAILED: "failed",
+    CompensationStatus.NOOP: "done",
+    CompensationStatus.DONE: "done",
 }
 
-_CALLS: Mapping[Outcome, Call] = {Outcome.DONE: "done", Outcome.REFUSED: "refused", Outcome.UNKNOWN: "unknown"}
+_CALLS: Mapping[CallOutcome, Call] = {
+    CallOutcome.DONE: "done",
+    CallOutcome.REFUSED: "refused",
+    CallOutcome.UNKNOWN: "unknown",
+}
 
 _STATES: Mapping[SagaState, RunState] = {
     SagaState.COMPENSATING: "compensating",
@@ -60,7 +64,7 @@ _STATES: Mapping[SagaState, RunState] = {
 }
 
 
-class Checked(Frozen):
+class Checked(FrozenModel):
     """Whether a history is a path of the model; if not, ``message`` says what is wrong with which event."""
 
     steps: int = Field(description="Calls with effects. A workflow without any is not a saga, or did nothing.")
@@ -134,13 +138,13 @@ class _Reader:
             if (optional or step.call.reference or step.no in failed) and tool.undo
             else _kind(tool)
             for step in recorded
-            if (tool := tools.named(step.tool)).effect is not Effect.READ
+            if (tool := tools.named(step.tool)).effect is not EffectKind.READ
             # An unused reservation is released outside the order of undos.
             and tool is not reserve_limit
         }
         size = max((step.no for step in recorded), default=0)
         begun = Run("open", _ledger(taken_over, effects, size))
-        if undo and isinstance(undo.why, Revoked):
+        if undo and isinstance(undo.why, RevocationTrigger):
             begun = executor.revoke(begun, tuple(effects.get(no, "fenced") for no in range(size)))
         unsent = _undone_and_not_called(events) - {step.no - 1 for step in (*taken_over, *earlier)}
         reader = cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
@@ -149,7 +153,7 @@ class _Reader:
         reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
         # The result of a call that is partly done identifies its effect.
         reader._blind -= {
-            step.no - 1 for step in recorded if step.outcome is Outcome.UNKNOWN and step.result is not None
+            step.no - 1 for step in recorded if step.outcome is CallOutcome.UNKNOWN and step.result is not None
         }
         reader._with_known_part = {step.no - 1 for step in recorded if step.known_part is not None}
         reader._continued = _between_attempts(events)
@@ -264,7 +268,7 @@ class _Reader:
         self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
 
     async def _read_completion(self, event: HistoryEvent) -> None:
-        if delivery := await delivery_in(event, self._converter):
+        if delivery := await completion_in(event, self._converter):
             no, success = step_of(delivery.completion).step_no - 1, not delivery.completion.failure
             if delivery.completion.undo:
                 self._trace.undoes(no)
@@ -281,7 +285,11 @@ class _Reader:
         activity_id: str = json.loads(marker.details["data"].payloads[0].data)["activity_id"]
         if not activity_id.startswith(LOCK):
             return
-        answer = await decode(self._converter, marker.details["result"], Answer) if "result" in marker.details else None
+        answer = (
+            await decode(self._converter, marker.details["result"], LockResponse)
+            if "result" in marker.details
+            else None
+        )
         if answer is None or answer.state != "granted":
             no = int(activity_id.removeprefix(LOCK)) - 1
             self._trace.undoes(no)
@@ -353,15 +361,15 @@ def _ledger(steps: Iterable[RecordedStep], effects: Mapping[int, Tool], size: in
     return tuple(known.get(no, Step()) if no in effects else Step() for no in range(size))
 
 
-def _undo_of(step: RecordedStep) -> Compensation:
+def _undo_of(step: RecordedStep) -> CompensationStatus:
     """How a step's undo has ended, apart from a check that is under way."""
     if step.check is None:
         return step.compensation
-    return Compensation.DONE if step.check.was_undone else Compensation.NOOP
+    return CompensationStatus.DONE if step.check.was_undone else CompensationStatus.NOOP
 
 
 def _kind(tool: ToolSpec) -> Tool:
-    if tool.effect is Effect.IRREVERSIBLE:
+    if tool.effect is EffectKind.IRREVERSIBLE:
         return "irreversible"
     if tool.on_failure == "continue":
         return "optional"

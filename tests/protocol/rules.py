@@ -10,10 +10,10 @@ from enum import Enum
 class Rule(Enum):
     """A rule, and the function that enforces it, as ``module:name`` in ``countermand``."""
 
-    RECORD_FIRST = "A call is in the history before it is sent", "saga.execution.activity_calls:call_forward"
-    STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:Executor.register"
-    TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.checking:check"
-    UNKNOWN = "A call counts as refused only if the provider says so", "saga.execution.activity_calls:call_probe"
+    RECORD_FIRST = "A call is in the history before it is sent", "saga.execution.activity_scheduling:call_forward"
+    STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:SagaExecutor.register"
+    TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.fault_check:check"
+    UNKNOWN = "A call counts as refused only if the provider says so", "saga.execution.activity_scheduling:call_probe"
     NOT_LANDED = (
         "'Not landed' is final only if no attempt can still run",
         "saga.execution.forward_recovery:record_probe",
@@ -22,20 +22,20 @@ class Rule(Enum):
         "A refusal is final only if no earlier attempt can still run",
         "saga.execution.forward_recovery:ForwardRecovery._conclude",
     )
-    SECOND_CHECK = "Without tombstones, an undo is repeated once no attempt can run", "saga.execution.undo:check_again"
-    VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.evidence:verified_undo"
-    TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:Attempts.limited"
+    SECOND_CHECK = "Without tombstones, an undo is repeated once no attempt can run", "saga.execution.undo:recheck_undo"
+    VERIFIED = "An undo counts only once its probe finds no effect", "saga.execution.undo_verification:verified_undo"
+    TIME_LIMIT = "An attempt stops at its time limit", "saga.pipeline.attempts:AttemptSupervisor.limited"
     STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:_stop"
     REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_in_reverse"
     STRICT_ORDER = "Earlier undos wait for one that fails", "saga.execution.undo:waiting_undos"
-    UNDO_KEY = "All attempts at an undo have one idempotency key", "saga.execution.step:Step.undo_key"
-    CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:Executor.check_open"
-    UNINTERRUPTED = "No cancel interrupts a rollback", "saga.model.in_workflow:uninterrupted"
+    UNDO_KEY = "All attempts at an undo have one idempotency key", "saga.execution.step:SagaStep.undo_key"
+    CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:SagaExecutor.check_open"
+    UNINTERRUPTED = "No cancel interrupts a rollback", "saga.model.workflow_helpers:uninterrupted"
     PIVOT = "After an irreversible step, nothing is undone", "saga.execution.rollback:roll_back"
     SIBLINGS = "An irreversible step waits for concurrent steps", "saga.execution.step_runner:StepRunner._siblings_done"
     RESIDUALS = "A workflow holds residuals until they are decided", "saga.execution.rollback:hold_residuals"
     JANITOR = "A lost saga is recovered from its history", "saga.recovery.janitor:sweep"
-    ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.recover:decide_recovery"
+    ONE_RUN = "A saga is not recovered while one of its runs is active", "saga.recovery.terminated_saga:decide_recovery"
     RESET_UNDOS = "A reset run looks for undos that began earlier", "saga.execution.resets:reset_conflict"
     RESET_CALLS = "A reset run looks for calls that it does not repeat", "saga.execution.resets:orphaned_steps"
     RESET_REPEATS = (

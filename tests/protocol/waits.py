@@ -137,7 +137,7 @@ def _send(state: WaitState, mistake: Mistake | None) -> Iterator[WaitState]:
 
 
 def _undo(state: WaitState, provider: Provider, mistake: Mistake | None) -> Iterator[WaitState]:
-    """``undo_on_evidence``; first, the end of its retries."""
+    """``undo_without_result``; first, the end of its retries."""
     yield state._replace(phase="attention")
     if state.call == "done" and (state.result or provider.probe or provider.recall):
         phase = "compensated" if mistake is Mistake.PENDING_UNDO_IS_DONE else "undo pending"

@@ -21,7 +21,7 @@ BREAKS = {
     "a refund of another amount": Break(
         history="revoked",
         change=Change(
-            file="saga/execution/activity_calls.py",
+            file="saga/execution/activity_scheduling.py",
             old="result=given.result,",
             new='result={**(given.result or {}), "total": "0.01 USD"},',
         ),
@@ -43,10 +43,10 @@ BREAKS = {
         history="committed",
         change=Change(
             file="saga/execution/step_runner.py",
-            old="    async def _call_forward(self, step: Step) -> None:\n",
-            new="    async def _call_forward(self, step: Step) -> None:\n"
+            old="    async def _call_forward(self, step: SagaStep) -> None:\n",
+            new="    async def _call_forward(self, step: SagaStep) -> None:\n"
             '        if step.tool.name == "send_confirmation":\n'
-            "            step.outcome, step.result = Outcome.DONE, {}\n"
+            "            step.forward.succeed({})\n"
             "            return\n",
         ),
         command="(send_confirmation)",

@@ -8,7 +8,7 @@ from typing import Any
 from langgraph.types import Command
 
 from countermand import CountermandError
-from countermand.agents.messages import Notice, is_notice
+from countermand.agents.messages import NoticeKind, is_notice
 
 
 class Chat:
@@ -24,7 +24,7 @@ class Chat:
 
     @property
     def notices(self) -> str:
-        return " ".join(message.text for message in self.messages if is_notice(message, Notice.ROLLBACK))
+        return " ".join(message.text for message in self.messages if is_notice(message, NoticeKind.ROLLBACK))
 
     def say(self, text: str, config: Any = None) -> Any:
         return self.agent.invoke({"messages": [text]}, config or self.thread)
@@ -56,7 +56,7 @@ class Chat:
         """Say a text, edit or regenerate the message at a place, or approve; if that is not possible, say the text."""
         users = [message for message in self.messages if message.type == "human"]
         answers = [
-            message for message in self.messages if message.type == "ai" and not is_notice(message, Notice.ROLLBACK)
+            message for message in self.messages if message.type == "ai" and not is_notice(message, NoticeKind.ROLLBACK)
         ]
         if action == "edit" and users:
             self.say(text, self.before(users[place % len(users)]))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from countermand.runtime.embedded.connect import wait_until_stopped
-from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
+from countermand.runtime.embedded.endpoints import ServerEndpoints, SupervisorReply
 from countermand.testing.servers import servers_group, until
 from tests.support.forked import Forked, Launch, fork_command
 
@@ -34,7 +34,7 @@ class Running:
     answer: SupervisorReply
 
     @property
-    def endpoints(self) -> Endpoints:
+    def endpoints(self) -> ServerEndpoints:
         assert self.answer.endpoints is not None
         return self.answer.endpoints
 

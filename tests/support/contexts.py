@@ -2,20 +2,22 @@
 
 from temporalio.client import Client
 
-from countermand.agents.chat.session import ChatSession
 from countermand.agents.chat.session_state import TurnState
-from countermand.cache.values import Context
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.cache.values import SessionContext
 from countermand.runtime.worker import plugin_of
 from countermand.testing import until
 
 KEY = "cm:{default/s1}:ctx"
 
 
-def context(version: int = 1, *, text: str = "hello", session: str = "s1", tenant: str = "default") -> Context:
-    return Context(tenant=tenant, session=session, version=version, messages=({"type": "human", "content": text},))
+def context(version: int = 1, *, text: str = "hello", session: str = "s1", tenant: str = "default") -> SessionContext:
+    return SessionContext(
+        tenant=tenant, session=session, version=version, messages=({"type": "human", "content": text},)
+    )
 
 
-async def settled_context(client: Client, session: str) -> Context:
+async def settled_context(client: Client, session: str) -> SessionContext:
     """Wait until a session has taken in its last turn, which it learns of a moment after the turn's caller does."""
     handle = client.get_workflow_handle(session)
 

@@ -15,9 +15,9 @@ from pydantic import BaseModel
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
-from countermand.saga.model.keys import of_same_step, undo_key_of
-from countermand.saga.model.tool import Declared, ToolSpec
-from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
+from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
+from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from tests.support.finishing import finish_call, poll
 from tests.support.keys import step_context
 
@@ -74,7 +74,7 @@ class Rule(StrEnum):
     PROBE_UNKNOWN = "a probe returns unknown or raises ToolUnavailable while the downstream is unavailable"
 
 
-class Finding(Frozen):
+class Finding(FrozenModel):
     """A violation of the tool contract, found by ``check_tool``.
 
     Attributes:
@@ -93,7 +93,7 @@ class Finding(Frozen):
 
 
 async def check_tool(
-    tool: Declared[ArgsT, ResultT], sample: Callable[[], Awaitable[ArgsT]], downstream: Downstream
+    tool: DeclaredTool[ArgsT, ResultT], sample: Callable[[], Awaitable[ArgsT]], downstream: Downstream
 ) -> list[Finding]:
     """Call a tool in every way a saga may call it, and compare with the downstream's ledger.
 
@@ -108,7 +108,7 @@ async def check_tool(
     tool = tool.declaration
     findings: list[Finding] = []
     scenarios: list[Callable[[_Case[ArgsT, ResultT]], Awaitable[None]]] = [_read]
-    if tool.effect is not Effect.READ:
+    if tool.effect is not EffectKind.READ:
         scenarios = [_duplicate_forward, _probe_before, _outage, _another_party]
     if tool.undo is not None:
         scenarios += [_undone, _undone_without_result, _undo_before_do] if tool.undoes_by_key else [_undone]
@@ -148,15 +148,15 @@ class _Case(Generic[ArgsT, ResultT]):
     async def forward(self, attempt: int = 1) -> ResultT:
         return await finish_call(self.tool, self.call(attempt=attempt), self.args)
 
-    async def undo(self, result: ResultT | None, suffix: str = "") -> Undone:
+    async def undo(self, result: ResultT | None, suffix: str = "") -> UndoResult:
         if (undo := self.tool.undo) is None:
             raise TypeError("the tool has no compensation")
         call = self.call().model_copy(update={"key": undo_key_of(self.call().key, suffix)})
         return await poll(lambda pending: undo(call.model_copy(update={"undo_reference": pending}), self.args, result))
 
-    async def probe(self) -> Probed[ResultT]:
+    async def probe(self) -> ProbeResult[ResultT]:
         if self.tool.probe is None:
-            return Probed(ProbeAnswer.UNKNOWN)
+            return ProbeResult(ProbeAnswer.UNKNOWN)
         return await self.tool.probe(self.call(), self.args)
 
     async def new(self) -> list[Happened]:
@@ -218,7 +218,7 @@ async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -
         await case.forward(attempt=2)
     except ToolUnavailable:
         # If the downstream can't be asked whether a message was sent, a repeated call must not send it again.
-        if case.tool.effect is not Effect.IRREVERSIBLE:
+        if case.tool.effect is not EffectKind.IRREVERSIBLE:
             raise
     if again := await case.new():
         case.find(Rule.DUPLICATE_FORWARD, f"the second attempt had {_shown(again)}")
@@ -280,7 +280,7 @@ async def _undo_before_do(case: _Case[ArgsT, ResultT]) -> None:
     await (case.check_refused() if case.tool.fenced else _lands_late(case, undone))
 
 
-async def _lands_late(case: _Case[ArgsT, ResultT], first: Undone) -> None:
+async def _lands_late(case: _Case[ArgsT, ResultT], first: UndoResult) -> None:
     """The provider may accept a call after its undo; the second check then has to remove it."""
     with suppress(ToolError):
         await case.forward()

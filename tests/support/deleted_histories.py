@@ -4,7 +4,7 @@ from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.temporal_queries import if_found
 from countermand.testing import until
 
 

@@ -6,8 +6,8 @@ from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
-from countermand.saga.model.types import Effect, StepContext
+from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.types import EffectKind, StepContext
 from countermand.testing.servers import DEADLINE
 
 T = TypeVar("T")
@@ -20,7 +20,7 @@ async def finish_call(tool: ToolSpec[ArgsT, ResultT], call: StepContext, args: A
 
     async def check(reference: str | None) -> ResultT | None:
         context = call.model_copy(update={"reference": reference})
-        if reference is None or tool.effect is Effect.READ:
+        if reference is None or tool.effect is EffectKind.READ:
             return await tool.forward(context, args)
         if tool.probe is None:
             raise ToolUnavailable("it is pending, and without a probe only a saga can learn its result")

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from countermand import StepContext
+from countermand.saga.model.idempotency_keys import ParsedKey, call_key_of, parse_key, saga_digest
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.keys import ParsedKey, call_key_of, parse_key, saga_digest
 
 EXECUTION = "0badf00d"
 """The execution of a step that no workflow has run."""

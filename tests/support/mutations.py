@@ -26,64 +26,94 @@ class SeedMutation(NamedTuple):
 AGENTS = {
     "a task that starts again keeps its calls": SeedMutation(
         0,
-        Change("agents/calls/positions.py", "return not below or below[0].graph.startswith(DETACHED)", "return False"),
+        Change(
+            "agents/langgraph/task_positions.py",
+            "return not below or below[0].graph.startswith(DETACHED)",
+            "return False",
+        ),
     ),
     "a task releases the calls of its siblings": SeedMutation(
         0,
         Change(
-            "agents/calls/positions.py",
-            "return level.handles(starting)",
-            "return level.step == starting.step",
+            "agents/langgraph/task_positions.py",
+            "return segment.handles(starting)",
+            "return segment.step == starting.step",
         ),
     ),
     "any equal call is a repeat": SeedMutation(
         27,
         Change(
-            "agents/calls/memo.py",
-            "return is_unaware_repeat or self.counts_as_released(entry)",
+            "agents/langgraph/deduplication/call_log.py",
+            "return is_unaware_repeat or self.counts_as_released(record)",
             "return True",
         ),
     ),
     "a lost effect is committed": SeedMutation(
-        202, Change("agents/calls/closing.py", "if lost := memo.lost_effects():", "if lost := []:")
+        202, Change("agents/langgraph/transaction/commit.py", "if lost := call_log.lost_effects():", "if lost := []:")
     ),
     "a refused call is committed": SeedMutation(
-        13, Change("agents/calls/closing.py", "return _why_refused(transaction) or ", "return ")
+        13, Change("agents/langgraph/transaction/commit.py", "return _why_refused(transaction) or ", "return ")
     ),
     "a retry keeps the calls of its children": SeedMutation(
-        10, Change("agents/calls/children.py", "lambda _: True", "lambda child: not self._may_continue(child)")
+        10,
+        Change(
+            "agents/langgraph/tracking/child_tasks.py", "lambda _: True", "lambda child: not self._may_continue(child)"
+        ),
     ),
     "a failure begins no series": SeedMutation(
-        77, Change("agents/calls/children.py", "self._begin_series(drawn) if needs_series else drawn", "drawn")
+        77,
+        Change(
+            "agents/langgraph/tracking/child_tasks.py", "self._begin_series(drawn) if needs_series else drawn", "drawn"
+        ),
     ),
     "a stored result holds no call": SeedMutation(
-        77, Change("agents/calls/entries.py", "if len(position) > 1 and position not in self.held_by:", "if False:")
+        77,
+        Change(
+            "agents/langgraph/deduplication/call_record.py",
+            "if len(position) > 1 and position not in self.held_by:",
+            "if False:",
+        ),
     ),
     "a failed runnable keeps the calls of its children": SeedMutation(
         274,
-        Change("agents/calls/children.py", "        self._memo.child_failed(self._attempt.task.position, child)\n", ""),
+        Change(
+            "agents/langgraph/tracking/child_tasks.py",
+            "        self._call_log.child_failed(self._attempt.task.position, child)\n",
+            "",
+        ),
     ),
     "a cancel cuts off a running call": SeedMutation(
         132,
         Change(
-            "agents/calls/caller.py",
+            "saga/client/loop_bridge.py",
             "                yield event\n        finally:\n",
             "                yield event\n        finally:\n            self._receive(None)\n",
         ),
     ),
     "a rejected resume rolls back": SeedMutation(
-        0, Change("agents/graphs/run.py", "if self._was_rejected(error):", "if False:")
+        0, Change("agents/langgraph/run.py", "if self._was_rejected(error):", "if False:")
     ),
     "an update does not shift the supersteps": SeedMutation(
-        68, Change("agents/graphs/joining.py", "if origin.edits or self.thread.checkpoint_id:", "if False:")
+        68,
+        Change(
+            "agents/langgraph/threads/saga_resolver.py", "if origin.edits or self.thread.checkpoint_id:", "if False:"
+        ),
     ),
     "a thread does not learn of its rollback": SeedMutation(
         4,
-        Change("agents/graphs/branches.py", "if report is not None and _needs_notice(report, finished):", "if False:"),
+        Change(
+            "agents/langgraph/threads/branches.py",
+            "if report is not None and _needs_notice(report, finished):",
+            "if False:",
+        ),
     ),
     "a repeated request runs again": SeedMutation(
         0,
-        Change("agents/graphs/deliveries.py", "self.key = None if key is None else check_key(key)", "self.key = None"),
+        Change(
+            "agents/langgraph/threads/idempotent_requests.py",
+            "self.key = None if key is None else check_key(key)",
+            "self.key = None",
+        ),
     ),
 }
 """To find a mutation's seed, make its change, and run the gate's seeds until one fails."""
@@ -115,7 +145,7 @@ EXECUTOR = {
     ),
     "without the shield": Mutation(
         f"{_EXECUTION}/test_cancel.py::test_a_cancel_does_not_interrupt_a_running_undo",
-        (Change("saga/model/in_workflow.py", "await asyncio.shield(task)\n", "await task\n"),),
+        (Change("saga/model/workflow_helpers.py", "await asyncio.shield(task)\n", "await task\n"),),
     ),
     "without the check for a swallowed cancel": Mutation(
         f"{_EXECUTION}/test_cancel.py::test_a_swallowed_cancel_still_stops_the_saga",
@@ -125,7 +155,7 @@ EXECUTOR = {
         f"{_EXECUTION}/test_outcomes.py::test_an_unknown_outcome_that_landed_is_done",
         (
             Change(
-                "saga/execution/activity_calls.py",
+                "saga/execution/activity_scheduling.py",
                 "        step.wait_for(output.pending)\n    return output\n",
                 "        step.wait_for(output.pending)\n    return ProbeOutput(answer=ProbeAnswer.NOT_LANDED)\n",
             ),
@@ -168,7 +198,7 @@ ALL = {
         (
             Change(
                 _RECOVERY,
-                "if not step.stray_attempt:\n            _record",
+                "if not step.forward.has_unanswered_attempt:\n            _record",
                 "if fault.had_no_effect:\n            _record",
             ),
         ),
@@ -176,11 +206,11 @@ ALL = {
     ),
     "simulation that watches for a late request only as long as an attempt takes": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
-        (Change("saga/model/tool.py", "max(LATE_WINDOW, self.timeout)", "self.timeout"),),
+        (Change("saga/model/tool_spec.py", "max(LATE_WINDOW, self.timeout)", "self.timeout"),),
     ),
     "simulation whose checks repeat a key that found nothing": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
-        (Change("saga/execution/step.py", '":again" if is_last else f":again:{no}"', '":again"'),),
+        (Change("saga/execution/step_state.py", '":again" if is_last else f":again:{no}"', '":again"'),),
     ),
     "simulation that takes an empty probe for a refusal": Mutation(
         _LATE,
@@ -188,7 +218,13 @@ ALL = {
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change(_RECOVERY, "step.stray_attempt = had_stray_attempt", "step.stray_attempt = False"),),
+        (
+            Change(
+                "saga/execution/step.py",
+                "self.forward.record_response(output, failure)",
+                "self.forward.record_response(output, failure); self.forward.rule_out_late_request()",
+            ),
+        ),
     ),
     "simulation that resends a request which may still land": _simulated(
         Change(_RECOVERY, "if asked_at >= self._resend_from else", "if True else")
@@ -206,11 +242,12 @@ ALL = {
     ),
     "simulation without the check after an undo": Mutation(
         _RETURNED,
-        (Change("saga/execution/evidence.py", "    undone = await undo()\n", _UNCHECKED),),
+        (Change("saga/execution/undo_verification.py", "    undone = await undo()\n", _UNCHECKED),),
         "compensated, but still in effect",
     ),
     "simulation that trusts a probe which lags": Mutation(
-        _RETURNED, (Change("saga/execution/evidence.py", "if may_be_hidden and not has_hit_effect:", "if False:"),)
+        _RETURNED,
+        (Change("saga/execution/undo_verification.py", "if may_be_hidden and not has_hit_effect:", "if False:"),),
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

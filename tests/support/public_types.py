@@ -8,32 +8,32 @@ from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import cast, get_args, get_origin
 
-from countermand.agents.swarm.report import LineReport
+from countermand.agents.batch.report import BatchLineResult
 from countermand.application.conversation import Conversation
-from countermand.saga.revocation.client import Revocation
-from countermand.saga.revocation.job import JobStatus
+from countermand.saga.revocation.client import RevocationReport
+from countermand.saga.revocation.job import RevocationJobStatus
 
 OPAQUE = {
     "AuditLog",
-    "Connection",
+    "RedisConnection",
     "ContextCache",
-    "Decorator",
-    "Feed",
+    "ToolDecorator",
+    "SessionFeed",
     "KeepOpenMiddleware",
     "LedgerSummaryMiddleware",
     "SagaTool",
-    "SessionState",
+    "SessionPolicyState",
     "Settings",
     "ToolSpec",
     "TurnMiddleware",
 }
 """Users only pass these on: their members are not public."""
 
-GIVEN = {"Conversation.__init__", "Rows.__init__", "Saga.__init__", "TransactionBlock.__init__"}
+GIVEN = {"Conversation.__init__", "Rows.__init__", "WorkflowSaga.__init__", "TransactionBlock.__init__"}
 """Users receive these objects, and never create them."""
 
-_NOT_IN_ANNOTATIONS = (Conversation, LineReport, Revocation, JobStatus)
-"""``Countermand`` names the first three only in strings. The last is the base of ``Revocation``."""
+_NOT_IN_ANNOTATIONS = (Conversation, BatchLineResult, RevocationReport, RevocationJobStatus)
+"""``Countermand`` names the first three only in strings. The last is the base of ``RevocationReport``."""
 
 
 def exported(packages: Iterable[str]) -> dict[str, object]:

@@ -10,10 +10,10 @@ from temporalio.client import Client
 from countermand import Countermand, Plan, Policy
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.tool import Declared
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.testing import Fault, acheck
-from countermand.testing.checking import CheckReport
+from countermand.testing import InjectedFault, acheck
+from countermand.testing.fault_check import CheckReport
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import ACCOUNTS
 from order_desk.testing import WorldUnderTest
@@ -21,7 +21,7 @@ from tests.support.sagas.env import DemoEnv, Steps, replay_all
 
 
 @asynccontextmanager
-async def served(temporal: Client, world: WorldUnderTest, *tools: Declared | Toolset) -> AsyncGenerator[DemoEnv]:
+async def served(temporal: Client, world: WorldUnderTest, *tools: DeclaredTool | Toolset) -> AsyncGenerator[DemoEnv]:
     host = temporal.service_client.config.target_host
     client = await Client.connect(
         host, namespace=temporal.namespace, plugins=[CountermandPlugin(Toolset(tools_of(temporal), *tools))]
@@ -32,7 +32,9 @@ async def served(temporal: Client, world: WorldUnderTest, *tools: Declared | Too
     await replay_all(client, queue)
 
 
-async def check_plan(world: WorldUnderTest, tools: Toolset, *steps: Steps, faults: Collection[Fault]) -> CheckReport:
+async def check_plan(
+    world: WorldUnderTest, tools: Toolset, *steps: Steps, faults: Collection[InjectedFault]
+) -> CheckReport:
     """``check`` for a plan whose tools act on the world."""
 
     @asynccontextmanager

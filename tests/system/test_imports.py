@@ -11,8 +11,12 @@ import pytest
     ("imported", "absent"),
     [
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
-        ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
-        ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        (
+            "countermand.saga.workflows.planned_saga",
+            {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"},
+        ),
+        ("countermand.tools.decorators", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        ("countermand.saga.client.saga_client", {"langgraph", "langchain_core"}),
         ("countermand.tools.builtin.toolset", {"langgraph", "langchain_core"}),
         ("countermand.application.client", {"sqlalchemy", "cryptography", "redis"}),
         ("countermand.runtime.serving", {"apprise", "fastmcp", "genai_prices", "pydantic_monty", "starlette"}),

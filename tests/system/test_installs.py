@@ -138,8 +138,43 @@ TEST_TOOLS = """
 """What the tests of users' graphs import besides the base install, with the demo's world as their far side."""
 
 
-CLOSEST_TO_LANGGRAPH = ("wrap", "run_approvals", "handoffs", "concurrent_runs", "right_endings")
-"""The subjects that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
+GRAPH_TESTS = (
+    "agents/chat/test_served_edits.py",
+    "agents/chat/test_served_graphs.py",
+    "agents/chat/test_served_long_runs.py",
+    "agents/chat/test_served_threads.py",
+    "agents/langgraph",
+    "agents/middleware",
+    "agents/team",
+    "application",
+    "saga/client",
+    "saga/execution/test_forward_recovery.py",
+    "saga/execution/test_verified_undos.py",
+    "saga/idempotency",
+    "saga/locks",
+    "saga/pipeline",
+    "saga/policy/test_dry_runs_of_graphs.py",
+    "saga/policy/test_limits_hold.py",
+    "saga/policy/test_run_trust.py",
+    "saga/revocation/test_revocations.py",
+    "tools/adapters/test_call_context.py",
+    "tools/adapters/test_tool_shapes.py",
+    "tools/restorable",
+    "tools/scripts",
+    "tools/test_registry.py",
+    "tools/test_returned_errors.py",
+    "tools/test_tool_errors.py",
+)
+"""The integration tests of users' graphs that need no extra."""
+
+CLOSEST_TO_LANGGRAPH = (
+    "test_wrap.py",
+    "test_run_approvals.py",
+    "tracking/test_handoffs.py",
+    "threads/test_concurrent_runs.py",
+    "transaction/test_right_endings.py",
+)
+"""The files that depend most on LangGraph's and LangChain's versions. ``--full`` runs the others too."""
 
 
 def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: Environment, full: bool) -> None:
@@ -147,11 +182,12 @@ def test_the_tests_of_own_graphs_pass_with_the_oldest_dependencies(environment: 
     environment.install("--resolution", "lowest-direct", *DIRECT, *tools)
     environment.install("--no-deps", "--editable", ROOT, "--editable", ROOT / "examples" / "order_desk")
     assert "langgraph==1.2.0\n" in uv("pip", "freeze", "--python", environment.folder)
-    tests = ROOT / "tests" / "integration" / "application"
-    # Old releases warn about each other. Two files need FastMCP or providers' clients, which would raise most floors.
-    ignored = [f"--ignore={tests / name}" for name in ("test_typed_tools.py", "test_malformed_calls.py")]
-    options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", *ignored)
-    chosen = [tests] if full else [tests / f"test_{subject}.py" for subject in CLOSEST_TO_LANGGRAPH]
+    tests = ROOT / "tests" / "integration"
+    of_wrap = tests / "agents" / "langgraph"
+    # Old releases warn about each other. One file needs providers' clients, which would raise most floors.
+    ignored = of_wrap / "tracking" / "test_malformed_calls.py"
+    options = ("-pno:cacheprovider", "-ofilterwarnings=", "--timeout=120", f"--ignore={ignored}")
+    chosen = [tests / path for path in GRAPH_TESTS] if full else [of_wrap / path for path in CLOSEST_TO_LANGGRAPH]
 
     ran = environment.python("-m", "pytest", "-q", *options, *chosen)
 

@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 from importlib.metadata import distribution
@@ -58,6 +59,22 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 @pytest.mark.parametrize("kind", ["sdist", "tree"])
 def test_a_wheel_contains_exactly_the_package(wheels: dict[str, Path], kind: str) -> None:
     assert contents(wheels[kind]) == in_tree()
+
+
+@pytest.mark.parametrize("target", ["--wheel", "--sdist"])
+def test_a_checkout_without_symlinks_does_not_build(tmp_path: Path, target: str) -> None:
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tmp_path)
+    package = tmp_path / "countermand"
+    package.mkdir()
+    (package / "__init__.py").touch()
+    for link in ("agents", "cache", "saga", "tools"):
+        (package / link).write_text(f"../{link}")
+
+    with pytest.raises(AssertionError, match="countermand/agents is not a link"):
+        run("-m", "build", "--no-isolation", target, cwd=tmp_path)
+
+    assert list(tmp_path.glob("dist/*")) == []
 
 
 def test_the_editable_install_is_this_tree(tmp_path: Path) -> None:

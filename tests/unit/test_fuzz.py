@@ -5,8 +5,8 @@ import re
 import pytest
 from pydantic import JsonValue
 
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked, masked_for_file, masked_json
-from countermand.saga.model.wording import as_one_line
 from tests.fuzz.growth import Run, Stretch, Superlinear, check_growth
 from tests.fuzz.targets import TARGETS, read_batch_file
 

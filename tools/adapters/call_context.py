@@ -26,18 +26,18 @@ from pydantic import JsonValue
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
-from countermand.saga.model.tool import ToolSpec, Tracking
+from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
-from countermand.tools.adapters.results import as_json
+from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.adapters.saga_tool import RunningUndo, block_scope, running_undo
-from countermand.tools.functions import Function
+from countermand.tools.callbacks import Function
 from countermand.tools.results import held_result
 
 T = TypeVar("T")
 
-Listed = tuple[ContextVar[Any] | str, ...]
+UndoContextKeys = tuple[ContextVar[Any] | str, ...]
 """The context variables, and the names in a ``configurable``, whose values a saga records."""
 
 _SETTING = "configurable."
@@ -54,7 +54,7 @@ _BLOCKED_AFTER = 1.0
 
 
 @dataclass(frozen=True)
-class _HeldResult:
+class _CapturedResult:
     """The object that a call has returned, and its JSON at that moment, by which a later mutation is detected."""
 
     value: object
@@ -62,16 +62,16 @@ class _HeldResult:
 
 
 @dataclass
-class CallContext:
+class CapturedCallContext:
     """The context variables of a call, the application's entries of its ``configurable``, and what it has returned."""
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
-    _held: _HeldResult | None = None
+    _held: _CapturedResult | None = None
 
     def hold(self, result: object) -> None:
         """Keep the call's result for its undo: no record is as exact as the object itself."""
-        self._held = _HeldResult(result, as_json(result))
+        self._held = _CapturedResult(result, as_json(result))
 
     def held(self) -> list[object]:
         """Return ``[result]`` if the undo should get the object that the call returned, and ``[]`` for the record.
@@ -84,10 +84,9 @@ class CallContext:
         if as_json(held.value) != held.json_when_returned:
             # The application has mutated the object, which may no longer describe the effect.
             return []
-        # Say an attempt at the call got no answer. The saga then repeats the undo later, as a *check*, in case that
-        # request arrives late. The effect of such a request may differ from the one that this result describes.
-        is_check_after_undo = activity.info().activity_id.endswith(":check")
-        return [] if is_check_after_undo else [held.value]
+        # A recheck undoes a request that arrived late, whose effect may differ from the one in this result.
+        is_recheck = activity.info().activity_id.endswith(":check")
+        return [] if is_recheck else [held.value]
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
@@ -100,27 +99,27 @@ class CallContext:
         settings = {name: value for name, value in configurable.items() if not name.startswith(("__", "checkpoint_"))}
         return cls(variables, settings)
 
-    def recorded(self, listed: Listed, principal: Principal) -> RecordedContext:
+    def recorded(self, undo_context: UndoContextKeys, principal: Principal) -> RecordedContext:
         """Return the values that the saga records. Raises ``ToolDeclarationError`` if a listed one is not a scalar."""
         texts: dict[str, str] = {}
         for variable, value in self.variables.items():
-            if variable in listed:
+            if variable in undo_context:
                 texts[variable.name] = _as_json(variable.name, value)
 
         for name, value in self.settings.items():
             if value is None:
                 # Another process gets None from ``configurable.get(name)`` too, without a placeholder that fails.
                 continue
-            # The saga records the principal anyway, so such a value is no secret.
+            # The saga records the principal anyway, so such a value is not a secret.
             is_of_principal = type(value) is str and value in {principal.user, principal.tenant}
-            if name in listed or is_of_principal:
+            if name in undo_context or is_of_principal:
                 texts[_SETTING + name] = _as_json(name, value)
             else:
                 texts[_SETTING + name] = _NOT_RECORDED
         return tuple(sorted(texts.items()))
 
     @classmethod
-    def restored(cls, recorded: RecordedContext, listed: Listed) -> Self:
+    def restored(cls, recorded: RecordedContext, undo_context: UndoContextKeys) -> Self:
         """Rebuild a call's context in another process. Raises ``ToolUnavailable`` for an unlisted variable."""
         settings: dict[str, object] = {}
         variable_values: dict[str, object] = {}
@@ -133,9 +132,9 @@ class CallContext:
                 variable_values[name] = value
 
         # The record has only a variable's name. The variable itself must be in this process's ``undo_context``.
-        variables = {variable.name: variable for variable in listed if not isinstance(variable, str)}
+        variables = {variable.name: variable for variable in undo_context if not isinstance(variable, str)}
         if missing := variable_values.keys() - variables.keys():
-            raise _not_here(f"the context variable {min(missing)!r}")
+            raise _missing_context_error(f"the context variable {min(missing)!r}")
         return cls({variables[name]: value for name, value in variable_values.items()}, settings)
 
 
@@ -145,11 +144,11 @@ class CapturedContexts:
 
     Attributes:
         by_request: The contexts of the calls that this process has made, by their ``StepContext.request``.
-        listed: The application's ``undo_context``, by which the contexts of the other calls are restored.
+        undo_context: The application's ``undo_context``, by which the contexts of the other calls are restored.
     """
 
-    by_request: Mapping[str | None, CallContext]
-    listed: Listed
+    by_request: Mapping[str | None, CapturedCallContext]
+    undo_context: UndoContextKeys
 
 
 captured_contexts: ContextVar[CapturedContexts] = ContextVar("captured_contexts")
@@ -160,7 +159,7 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
     """Return a copy of a tool whose forward call, undo, probe and reads run in the context of the original call."""
     tracking = tool.tracking
     if tracking is not None:
-        tracking = Tracking(
+        tracking = SnapshotReaders(
             before=_in_call_context(tracking.before) if tracking.before else None,
             after=_in_call_context(tracking.after),
             write_stale=_in_call_context(tracking.write_stale) if tracking.write_stale else None,
@@ -201,7 +200,7 @@ def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awa
                 variable: value for variable, value in context.variables.items() if variable not in of_activity
             }
         else:
-            context = CallContext.restored(call.context, known.listed)
+            context = CapturedCallContext.restored(call.context, known.undo_context)
             variables = context.variables
 
         with ExitStack() as stack:
@@ -225,7 +224,7 @@ def _as_json(name: str, value: object) -> str:
     return json.dumps(value)
 
 
-def _not_here(what: str) -> ToolUnavailable:
+def _missing_context_error(what: str) -> ToolUnavailable:
     return ToolUnavailable(
         f"it needs {what}, which this process does not have: list it in Countermand(undo_context=[...])",
         # The calling process may get the next attempt.
@@ -233,11 +232,11 @@ def _not_here(what: str) -> ToolUnavailable:
     )
 
 
-class _Unknown:
+class _UnavailableValue:
     """A placeholder for a value that only the calling process had. Using it raises ``ToolUnavailable``."""
 
     def _fail(self, *_operands: object) -> NoReturn:
-        raise _not_here(type(self).__name__)
+        raise _missing_context_error(type(self).__name__)
 
     # These cover the usual uses of a value: an attribute, a lookup, a comparison, a text, and a test of its truth.
     __getattr__ = __getitem__ = __eq__ = __hash__ = __add__ = __radd__ = __repr__ = __bool__ = _fail
@@ -247,7 +246,7 @@ def _placeholder_for(name: str) -> object:
     """Create the placeholder for an entry of the ``configurable`` that was not recorded."""
     # Each placeholder has a class of its own, named after the entry. Code that only checks the value's type does not
     # trigger ``_fail``, but its own error is likely to quote the name of that type.
-    placeholder_class = type(f"{name!r} of the call's configurable", (_Unknown,), {})
+    placeholder_class = type(f"{name!r} of the call's configurable", (_UnavailableValue,), {})
     return placeholder_class()
 
 

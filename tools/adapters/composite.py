@@ -1,7 +1,7 @@
 """``CompositeTool``: a LangChain tool through which a model makes several calls of declared tools.
 
-The composite call is no step, and has nothing to undo. Each of its *inner calls* is a step, and the policy judges it as
-one that a model has chosen. An inner call returns its recorded result as JSON, or raises ``ToolRefused``.
+The composite call is not a step, and has nothing to undo. Each call that it makes is a step, which the policy checks as
+if the model had made it. An inner call returns its recorded result as JSON, or raises ``ToolRefused``.
 
 After an interrupt or a crash, the tool's code runs again from its start, and must make the same calls. So its reads are
 steps too: a list of unpaid orders would otherwise have lost those that the code has paid.
@@ -18,10 +18,10 @@ from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema
 from typing_extensions import override
 
-from countermand.saga.driven.messages import DescribedTool
 from countermand.saga.model.errors import NoTransaction
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.tools import name_index
 from countermand.tools.adapters.internals import WrappingTool, chosen_input, parse, start
 from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
@@ -51,10 +51,10 @@ class CompositeTool(WrappingTool):
     @classmethod
     def from_tool(cls, tool: BaseTool, tools: Sequence[SagaTool]) -> Self:
         """Wrap a tool whose code calls ``tools``."""
-        effect = Effect.COMPENSABLE.value
-        described = DescribedTool(options={"name": tool.name, "effect": effect}, functions=("undo",), undo="")
+        effect = EffectKind.COMPENSABLE.value
+        described = ToolDescriptor(options={"name": tool.name, "effect": effect}, functions=("undo",), undo="")
         placeholder = described.as_tool()
-        name_index.note(placeholder, is_composite=True)
+        name_index.record(placeholder, is_composite=True)
 
         fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
         fields["metadata"] = {**(tool.metadata or {}), DECLARED: effect}
@@ -67,7 +67,7 @@ class CompositeTool(WrappingTool):
         except Exception:
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.placeholder, chosen_input(self.wrapped, tool_input), call_id)
+                scope.record_unparsed(self.placeholder, chosen_input(self.wrapped, tool_input), call_id)
             raise
 
     @override

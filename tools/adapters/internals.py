@@ -1,6 +1,6 @@
 # ruff: noqa: SLF001 - this module exists to use LangChain's private names
 # pyright: reportPrivateUsage=false
-"""Everything that Countermand uses of LangChain's tools beyond their public API, and a check of it.
+"""The private APIs of LangChain's tools that the adapters use, and a compatibility check for them.
 
 ``tool.invoke`` does three things at once: it parses the arguments, runs the tool's code, and turns an error into an
 ordinary result. A saga has to do its own work between the first two, and must see errors as errors. So it takes the
@@ -27,8 +27,8 @@ from pydantic import Field, SkipValidation
 from typing_extensions import override
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.wording import as_one_line
-from countermand.tools.functions import Function, hints_of
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.tools.callbacks import Function, hints_of
 
 
 class WrappingTool(BaseTool):

@@ -166,7 +166,7 @@ def _resolve_local(schema: JsonObject, ref: JsonValue) -> JsonValue:
     return target
 
 
-class _Node(NamedTuple):
+class _SchemaNode(NamedTuple):
     """A value within a schema. ``maps_names`` is set if its keys are not keywords, as under ``properties``."""
 
     path: Path
@@ -177,20 +177,20 @@ class _Node(NamedTuple):
 def _subschemas(schema: JsonObject) -> Iterator[tuple[Path, JsonObject]]:
     """Yield all subschemas of a schema, itself included, with their paths.
 
-    Not every object is a schema. The value of ``default`` is data, but a *property* named "default" has a schema.
+    Not every object is a schema. The value of ``default`` is data, but a property named "default" has a schema.
     """
-    todo = [_Node((), schema)]
+    todo = [_SchemaNode((), schema)]
     while todo:
         path, value, maps_names = todo.pop(0)
         if isinstance(value, list):
-            todo += [_Node((*path, index), item) for index, item in enumerate(value)]
+            todo += [_SchemaNode((*path, index), item) for index, item in enumerate(value)]
         elif isinstance(value, dict) and maps_names:
-            todo += [_Node((*path, name), item) for name, item in value.items()]
+            todo += [_SchemaNode((*path, name), item) for name, item in value.items()]
         elif isinstance(value, dict):
             yield path, value
             for keyword, item in value.items():
                 if keyword not in _DATA:
-                    todo.append(_Node((*path, keyword), item, maps_names=keyword in _BY_NAME))
+                    todo.append(_SchemaNode((*path, keyword), item, maps_names=keyword in _BY_NAME))
 
 
 def _unresolved(schema: JsonObject) -> Iterator[tuple[Path, str]]:

@@ -3,8 +3,8 @@
 A decorator such as ``compensable`` returns a ``SagaTool``, which has the name and the schema of the user's tool. When a
 graph calls it, LangChain runs it like any other tool. But instead of the user's code, its ``_run`` does this:
 
-1. It finds the ``Scope`` around the call: the run of a wrapped graph, or a ``with sagas.transaction()`` block.
-2. It hands the call to that scope, as an ``Invocation``.
+1. It finds the call's ``TransactionScope``: the run of a wrapped graph, or a ``with sagas.transaction()`` block.
+2. It hands the call to that scope, as a ``ToolInvocation``.
 3. The scope makes the call a step of its saga, and runs the user's code once the saga has recorded the step.
 """
 
@@ -28,10 +28,10 @@ from pydantic import Field, GetPydanticSchema
 from typing_extensions import override
 
 from countermand.saga.model.errors import NoTransaction, ToolRefused
-from countermand.saga.model.tool import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
-from countermand.saga.model.types import Effect, StepContext
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.types import EffectKind, StepContext
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.tools.adapters.internals import (
@@ -44,19 +44,19 @@ from countermand.tools.adapters.internals import (
     start,
     without_injected,
 )
-from countermand.tools.declaration import Declaration
-from countermand.tools.functions import Function, call_function
-from countermand.tools.results import Results, as_text
+from countermand.tools.callbacks import Function, call_function
+from countermand.tools.declaration import ToolDeclaration
+from countermand.tools.results import ResultSerializer, as_text
 
 SCOPE = "__countermand"
-"""The entry of a run's ``configurable`` that holds its ``Scope``. LangGraph stores no entry with this prefix."""
+"""The ``configurable`` key of a run's ``TransactionScope``. LangGraph does not persist keys with this prefix."""
 
 DECLARED = "countermand_effect"
 """The entry of a declared tool's metadata, by which a callback handler tells it from other tools."""
 
 
 @dataclass(frozen=True)
-class StepParameters:
+class InjectedStepParameters:
     """The parameters of a tool's function that its step fills, and that the model does not see.
 
     Attributes:
@@ -73,7 +73,7 @@ class StepParameters:
 
 
 @dataclass(frozen=True)
-class Definition:
+class SagaToolDefinition:
     """What a ``SagaTool`` adds to the tool that it wraps.
 
     Attributes:
@@ -88,13 +88,13 @@ class Definition:
 
     tool: ToolSpec
     code: Function
-    results: Results
-    declared: Declaration
-    parameters: StepParameters
+    results: ResultSerializer
+    declared: ToolDeclaration
+    parameters: InjectedStepParameters
     needs_principal: bool = False
     may_be_pending: bool = False
 
-    def has_functions_of(self, other: "Definition") -> bool:
+    def has_functions_of(self, other: "SagaToolDefinition") -> bool:
         """Whether both were declared with the very same undo, probe, price and checks of ownership.
 
         A saga knows a tool only by its name. So it accepts two tools of one name only if they share these functions.
@@ -113,7 +113,7 @@ class Definition:
 
 
 @dataclass(frozen=True)
-class Invocation:
+class ToolInvocation:
     """A call with valid arguments, which has not run yet. ``call_id`` is set if a model made it."""
 
     tool: "SagaTool"
@@ -152,12 +152,12 @@ class Invocation:
 
 @dataclass
 class RunningUndo:
-    """An attempt at an undo. The declared tools that it calls are part of it, and are no steps themselves."""
+    """An attempt at an undo. The declared tools that it calls are part of it, and are not steps themselves."""
 
     call: StepContext
     _made: Counter[str] = field(default_factory=Counter[str])
 
-    def context_for(self, invocation: Invocation) -> StepContext:
+    def context_for(self, invocation: ToolInvocation) -> StepContext:
         """Return the context of such a call, whose key is its own, and is the same in every attempt at the undo."""
         identity = f"{invocation.tool.name} {as_text(invocation.chosen)}"
         self._made[identity] += 1
@@ -168,36 +168,38 @@ class RunningUndo:
 running_undo: ContextVar[RunningUndo | None] = ContextVar("running_undo", default=None)
 
 
-class Scope(Protocol):
+class TransactionScope(Protocol):
     """The block or graph run around a call."""
 
     @property
-    def outer(self) -> Sequence["Scope"]:
+    def outer(self) -> Sequence["TransactionScope"]:
         """The scopes that this scope is nested in."""
         ...
 
-    def call(self, invocation: Invocation) -> object:
+    def call(self, invocation: ToolInvocation) -> object:
         """Make the call as a step; returns or raises what the tool's code does."""
         ...
 
-    async def acall(self, invocation: Invocation) -> object:
+    async def acall(self, invocation: ToolInvocation) -> object:
         """Like ``call``, without blocking the event loop."""
         ...
 
-    def note_unparsed(self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None) -> None:
-        """Note a call that did not run, because its arguments do not fit its tool's schema."""
+    def record_unparsed(
+        self, tool: ToolSpec, given: object, call_id: str | None, error: Exception | None = None
+    ) -> None:
+        """Record a call that did not run, because its arguments do not fit its tool's schema."""
         ...
 
-    def note_invalid(self, name: str, call_id: str | None, why: str) -> None:
-        """Note a call with an effect that did not run, because its model did not write it properly."""
+    def record_invalid(self, name: str, call_id: str | None, why: str) -> None:
+        """Record a call with an effect that did not run, because the model's tool call was malformed."""
         ...
 
 
-block_scope: ContextVar[Scope | None] = ContextVar("countermand_scope", default=None)
+block_scope: ContextVar[TransactionScope | None] = ContextVar("countermand_scope", default=None)
 """The scope of the ``with sagas.transaction()`` around the running code."""
 
 
-def current_scope(config: RunnableConfig | None = None) -> Scope | None:
+def current_scope(config: RunnableConfig | None = None) -> TransactionScope | None:
     """The innermost graph run or block that a config or the calling code belongs to."""
     run = _scope_in(config or {}) or _scope_in(ensure_config())
     block = block_scope.get()
@@ -210,7 +212,7 @@ def current_scope(config: RunnableConfig | None = None) -> Scope | None:
     return block if is_block_inside_run else run
 
 
-def _scope_in(config: RunnableConfig) -> Scope | None:
+def _scope_in(config: RunnableConfig) -> TransactionScope | None:
     """Find the scope of the graph run that a config belongs to."""
     if scope := config.get("configurable", {}).get(SCOPE):
         return scope
@@ -230,8 +232,8 @@ def _scope_in(config: RunnableConfig) -> Scope | None:
 class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly."""
 
-    # The annotation keeps pydantic from validating the fields of ``Definition``.
-    definition: Annotated[Definition, GetPydanticSchema(lambda _, schema_of: schema_of(Any))] = Field(
+    # The annotation keeps pydantic from validating the fields of ``SagaToolDefinition``.
+    definition: Annotated[SagaToolDefinition, GetPydanticSchema(lambda _, schema_of: schema_of(Any))] = Field(
         exclude=True, repr=False
     )
 
@@ -242,7 +244,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
 
     @property
     def func(self) -> Function:
-        """The undecorated function. A call of it is no step, so nothing undoes it: use it in tests and in tools."""
+        """The undecorated function. Calling it is not a step, so nothing undoes it: use it in tests and in tools."""
         return self.definition.code
 
     @property
@@ -284,7 +286,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
                 raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
-                scope.note_unparsed(self.declaration, chosen_input(self.wrapped, tool_input), call_id, error)
+                scope.record_unparsed(self.declaration, chosen_input(self.wrapped, tool_input), call_id, error)
             raise
         # LangChain passes these to ``_run`` or ``_arun``, as keyword arguments.
         return {"arguments": arguments, "call_id": call_id}
@@ -301,7 +303,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         runs_here = scope is None or not runs_on_worker(self.declaration)
         if runs_here and inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
-        invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
+        invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         if scope:
             return scope.call(invocation)
         self._block_for_rate_slot()
@@ -318,7 +320,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
         config: RunnableConfig,
         run_manager: AsyncCallbackManagerForToolRun | None = None,
     ) -> object:
-        invocation = Invocation(self, arguments, call_id, config or {}, run_manager)
+        invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         if scope := self._scope(config):
             return await scope.acall(invocation)
         await self.wait_for_rate_slot()
@@ -357,7 +359,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
                 raise
             raise self.definition.declared.tool_error(error, self.definition.results) from error
 
-    def _scope(self, config: RunnableConfig) -> Scope | None:
+    def _scope(self, config: RunnableConfig) -> TransactionScope | None:
         """Return the call's scope, or None if the call needs no transaction because it is a read or part of an undo.
 
         Raises:
@@ -371,7 +373,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
             raise NoTransaction(self.name)
 
         # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
-        if running_undo.get() is not None or self.declaration.effect is Effect.READ:
+        if running_undo.get() is not None or self.declaration.effect is EffectKind.READ:
             return None
         raise NoTransaction(self.name)
 
@@ -384,16 +386,18 @@ async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> objec
     return await call_function(start, tool, arguments, ensure_config(), asynchronous=False)
 
 
-# A LangChain tool can return its answer in many forms: a plain value, a ``ToolMessage``, a ``Command`` with such a
+# A LangChain tool can return its result in many forms: a plain value, a ``ToolMessage``, a ``Command`` with such a
 # message, a tuple of content and artifact, or a list of content blocks. The functions below look inside of them.
 
 
-def check_result(result: object, arguments: Mapping[str, object], results: Results, declared: Declaration) -> None:
+def check_result(
+    result: object, arguments: Mapping[str, object], results: ResultSerializer, declared: ToolDeclaration
+) -> None:
     """Raise the ``ToolError`` that a result means, unless it is a success. An error message counts as if raised."""
     message = message_in(result)
     if message is not None and message.status == "error":
         if isinstance(message.content, list):
-            # Blocks of content come from an MCP server, whose answer the tool has passed on.
+            # Blocks of content come from an MCP server, whose response the tool passed on.
             declared = replace(declared, forwards=True)
         raise declared.tool_error(ToolException(message.text), results)
     declared.check_result(result, content_of(result), arguments, results)

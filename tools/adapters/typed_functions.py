@@ -10,11 +10,11 @@ from typing import cast
 from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import StepContext
-from countermand.tools.declaration import Declaration
-from countermand.tools.functions import Function, arguments_of, call_tool_function, hints_of
-from countermand.tools.results import Results, result_type
+from countermand.tools.callbacks import Function, arguments_of, call_tool_function, hints_of
+from countermand.tools.declaration import ToolDeclaration
+from countermand.tools.results import ResultSerializer, result_type
 
 
 def is_typed(function: Function) -> bool:
@@ -27,7 +27,7 @@ def is_typed(function: Function) -> bool:
             return False
 
 
-def bare_spec_of(function: Function, declared: Declaration) -> ToolSpec:
+def bare_spec_of(function: Function, declared: ToolDeclaration) -> ToolSpec:
     """Return a specification with only the function's call, for ``complete``. Raises ``ToolDeclarationError``."""
     name = function.__name__
     hints = hints_of(function)
@@ -37,7 +37,7 @@ def bare_spec_of(function: Function, declared: Declaration) -> ToolSpec:
         raise ToolDeclarationError(f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}")
     if declared.record is not None:
         raise ToolDeclarationError(f"tool {name!r}: its result's model says what is recorded: remove record=")
-    results = Results(result)
+    results = ResultSerializer(result)
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         with declared.classifying_errors(results):

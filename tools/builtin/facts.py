@@ -9,14 +9,14 @@ from temporalio import activity
 from temporalio.client import WorkflowUpdateFailedError
 
 from countermand.cache.context import ContextCache
-from countermand.cache.values import Fact, FactConflict, Facts, PutFact
+from countermand.cache.values import FactConflict, PutFactRequest, SessionFact, SessionFacts
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
 
 ValueT = TypeVar("ValueT", bound=BaseModel)
 
-_PutResult: TypeAdapter[Fact | FactConflict] = TypeAdapter(Fact | FactConflict)
+_PutResult: TypeAdapter[SessionFact | FactConflict] = TypeAdapter(SessionFact | FactConflict)
 
 _cache: ContextVar[ContextCache | None] = ContextVar("cache", default=None)
 
@@ -46,13 +46,13 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
         ToolRefused: The call belongs to no session, or the session rejects the fact.
     """
     new_value = value.model_dump(mode="json")
-    # The session stores a fact only at the version that was read. If another writer came between, this reads again.
+    # The session stores a fact only at the version that was read. After a concurrent write, read it again.
     while True:
         facts = await _facts(call)
         current = _find(facts, name)
         if current is not None and current.value == new_value:
             break
-        put = PutFact(name=name, value=new_value, expected_version=current.version if current else 0)
+        put = PutFactRequest(name=name, value=new_value, expected_version=current.version if current else 0)
         if await _try_put(facts.session, put):
             break
 
@@ -62,21 +62,23 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
         await cache.for_tenant(facts.tenant).put_facts(await _facts(call))
 
 
-async def _try_put(session: str, put: PutFact) -> bool:
+async def _try_put(session: str, put: PutFactRequest) -> bool:
     """Ask the session to store a fact. Returns False if the fact is no longer at the expected version."""
     workflow = activity.client().get_workflow_handle(session)
     try:
-        answer = await workflow.execute_update("countermand.put_fact", put)
+        response = await workflow.execute_update("countermand.put_fact", put)
     except WorkflowUpdateFailedError as error:
         raise ToolRefused(str(error.cause)) from error
-    return isinstance(_PutResult.validate_python(answer), Fact)
+    return isinstance(_PutResult.validate_python(response), SessionFact)
 
 
-async def _facts(call: StepContext) -> Facts:
+async def _facts(call: StepContext) -> SessionFacts:
     if call.session is None:
         raise ToolRefused("facts need a session, and this call belongs to none")
-    return await activity.client().get_workflow_handle(call.session).query("countermand.facts", result_type=Facts)
+    return (
+        await activity.client().get_workflow_handle(call.session).query("countermand.facts", result_type=SessionFacts)
+    )
 
 
-def _find(facts: Facts, name: str) -> Fact | None:
+def _find(facts: SessionFacts, name: str) -> SessionFact | None:
     return next((fact for fact in facts.facts if fact.name == name), None)

@@ -12,14 +12,14 @@ from typing import Literal
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.options import Execution
+from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import read_only
+from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.tools.decorators import read_only
 from countermand.tools.sandbox import bwrap, firecracker, microvm
-from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed, SandboxName
+from countermand.tools.sandbox.job import FilePath, IsolationLevel, Sandbox, SandboxFailed, SandboxLimits, SandboxName
 
-LIMITS = Limits()
+LIMITS = SandboxLimits()
 
 _PROGRAMS = {"python": "python3", "shell": "sh"}
 _SCRIPT = ".script"
@@ -38,14 +38,14 @@ def run_scripts_in(sandbox: Sandbox) -> AbstractContextManager[None]:
     return bound(_sandbox, sandbox)
 
 
-class TextFile(Frozen):
+class TextFile(FrozenModel):
     """A file. Not an entry of a dictionary: its name could pass for an id that a tool returned."""
 
     path: FilePath = Field(description="Relative to the script's folder.")
     text: str
 
 
-class Script(Frozen):
+class Script(FrozenModel):
     """A program, and the files that it reads."""
 
     language: Literal["python", "shell"]
@@ -53,7 +53,7 @@ class Script(Frozen):
     files: tuple[TextFile, ...] = Field(default=(), description="Files in the script's folder.")
 
 
-class ScriptOutcome(Frozen):
+class ScriptOutcome(FrozenModel):
     """What a script wrote, and how it ended."""
 
     exit_code: int

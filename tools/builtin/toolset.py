@@ -6,17 +6,17 @@ from datetime import timedelta
 from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.driven.messages import DescribedTool
-from countermand.saga.history.restored import AFTER_BACKUP
+from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.options import Execution, Guarantees, Monitoring, Trust
+from countermand.saga.model.model_budgets import BudgetUsage, ExtendModelBudget
 from countermand.saga.model.reports import Residual, SagaReport, SagaState
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
-from countermand.saga.model.usage import ExtendModelBudget, Used
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext
 from countermand.saga.policy.daily_limits import (
     LimitsInput,
-    ModelUse,
+    ModelUsageRecord,
     count_model_use,
     reserve_limit,
     restart_model_use,
@@ -24,7 +24,7 @@ from countermand.saga.policy.daily_limits import (
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
-from countermand.tools.decorator import irreversible, read_only
+from countermand.tools.decorators import irreversible, read_only
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
@@ -33,10 +33,10 @@ _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 
 # Model budgets: a tool that asks a person to extend one, and an activity that counts a tenant's daily use.
 #
-# No agent has this tool; a saga runs it when a budget is used up (``saga/driven/model_log.py``).
+# No agent has this tool; a saga runs it when a budget is used up (``saga/workflows/model_calls.py``).
 
 
-class BudgetExtended(Frozen):
+class BudgetExtended(FrozenModel):
     """The budget is available once more."""
 
 
@@ -52,18 +52,18 @@ async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> Bu
 
 
 @activity.defn(name="count_model_use")
-async def count_in_day(day: LimitsInput, used: Used) -> Used:
+async def count_in_day(day: LimitsInput, used: BudgetUsage) -> BudgetUsage:
     """Add a model call's usage to a tenant's daily total, and return that total."""
     info = activity.info()
     # The key is the same for every attempt of this activity, so that a retry is not counted twice.
-    call = ModelUse(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
+    call = ModelUsageRecord(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
     return await count_model_use(activity.client(), day, call, task_queue=info.task_queue)
 
 
 # ``revoke_transaction``: undoes a saga that was committed earlier in the conversation.
 
 
-class RevokeTransaction(Frozen):
+class RevokeTransaction(FrozenModel):
     """Which transaction to cancel."""
 
     saga_id: str | None = Field(
@@ -73,7 +73,7 @@ class RevokeTransaction(Frozen):
     )
 
 
-class Revoked(Frozen):
+class RevokeTransactionResult(FrozenModel):
     """The outcome of the cancellation; ``left`` lists the effects that remain."""
 
     saga_id: str
@@ -81,16 +81,16 @@ class Revoked(Frozen):
     left: tuple[Residual, ...]
 
 
-async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed[Revoked]:
+async def _find_revocation(call: StepContext, args: RevokeTransaction) -> ProbeResult[RevokeTransactionResult]:
     """Probe ``revoke_transaction``: look for a revocation that this very step has started."""
     saga_id = await _find_saga(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
     if existing is None or existing.by != call.step_id:
-        return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
     if existing.report is None:
         # The revocation is still running.
-        return Probed(ProbeAnswer.UNKNOWN)
-    return Probed(ProbeAnswer.LANDED, _revoked(existing.report))
+        return ProbeResult(ProbeAnswer.UNKNOWN)
+    return ProbeResult(ProbeAnswer.LANDED, _revoked(existing.report))
 
 
 @irreversible(
@@ -103,7 +103,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
     trust=Trust(argument_ids={"saga_id": None}),
 ).define
-async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
+async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> RevokeTransactionResult:
     """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
     saga_id = await _find_saga(call, args)
     if saga_id is None:
@@ -147,12 +147,12 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
     return None
 
 
-def _revoked(report: SagaReport) -> Revoked:
+def _revoked(report: SagaReport) -> RevokeTransactionResult:
     left = tuple(residual.for_customer() for residual in report.residuals)
-    return Revoked(saga_id=report.id, state=report.state, left=left)
+    return RevokeTransactionResult(saga_id=report.id, state=report.state, left=left)
 
 
-_PLAN_SCRIPT_OF_0_4 = DescribedTool(
+_PLAN_SCRIPT_OF_0_4 = ToolDescriptor(
     options={"name": RUN_PLAN_SCRIPT, "effect": "read"}, functions=(), undo=""
 ).as_tool()
 """Release 0.4 recorded the start of a plan script as a step. A revocation needs the tool of every step."""

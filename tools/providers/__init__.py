@@ -1,1 +1,4 @@
-"""Toolsets for real providers. Each needs its extra, and is loaded only if ``COUNTERMAND_APP`` names it."""
+"""Toolsets for real providers. Each needs its extra, and none is loaded by default.
+
+May import ``decorators``, ``scripts`` and the layers below them.
+"""

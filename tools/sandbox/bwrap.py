@@ -1,6 +1,6 @@
 """The backend ``bwrap``: Linux namespaces, made by bubblewrap. Needs no root, and starts in milliseconds.
 
-The job shares the machine's kernel, whose weaknesses it could use: for development, and for models that you trust.
+The job shares the machine's kernel, and could exploit it. Use this for development, and for models that you trust.
 """
 
 import errno
@@ -14,9 +14,9 @@ from countermand._imports import install_command
 from countermand.tools.sandbox.job import (
     INSIDE,
     PATH,
-    Job,
-    Limits,
     SandboxFailed,
+    SandboxJob,
+    SandboxLimits,
     SandboxResult,
     largest_report,
     parse_outcome,
@@ -34,7 +34,7 @@ REFUSED = (
     "memfd_create", "memfd_secret", "mq_open", "msgget", "semget", "shmget",
     # Not separated by namespaces.
     "add_key", "keyctl", "request_key",
-    # Large parts of the kernel that scripts don't need, and that had many weaknesses.
+    # Large parts of the kernel that scripts don't need, and that had many vulnerabilities.
     "bpf", "io_uring_setup", "perf_event_open", "process_vm_readv", "process_vm_writev", "ptrace", "userfaultfd",
 )  # fmt: skip
 
@@ -42,13 +42,13 @@ FAMILIES = (socket.AF_UNIX, socket.AF_INET, socket.AF_INET6)
 """The sockets that a network namespace separates. Others, such as AF_VSOCK, reach the host of a virtual machine."""
 
 
-async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -> SandboxResult:
+async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: SandboxLimits) -> SandboxResult:
     """Run a command in a sandbox of its own.
 
     Raises:
         SandboxFailed: The sandbox could not start, or the job prevented the report of its outcome.
     """
-    job = Job(files=files, argv=argv, limits=limits)
+    job = SandboxJob(files=files, argv=argv, limits=limits)
     program = shutil.which("bwrap", path=PATH)
     if program is None:
         raise SandboxFailed("the sandbox needs bubblewrap 0.8 or newer: apt-get install bubblewrap")
@@ -64,7 +64,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
     return SandboxResult.of(parse_outcome(report), backend="bwrap", isolation_level="shared-kernel")
 
 
-def _options(limits: Limits, filter_descriptor: int) -> list[str]:
+def _options(limits: SandboxLimits, filter_descriptor: int) -> list[str]:
     """The options with which bubblewrap builds the sandbox. It applies the mounts in this order."""
     # The job gets namespaces of its own, without a network, and can neither create more nor keep any privilege.
     options = ["--unshare-all", "--unshare-user", "--disable-userns", "--cap-drop", "ALL"]

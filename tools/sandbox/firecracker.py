@@ -13,9 +13,9 @@ from pathlib import Path
 
 from countermand.tools.sandbox.job import (
     PATH,
-    Job,
-    Limits,
     SandboxFailed,
+    SandboxJob,
+    SandboxLimits,
     SandboxResult,
     largest_report,
     parse_outcome,
@@ -33,14 +33,14 @@ PINS = Path("/etc/countermand/firecracker.sha256")
 """Names Firecracker's program and an uncompressed Linux kernel, with their SHA-256, as ``sha256sum`` writes them."""
 
 
-async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -> SandboxResult:
+async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: SandboxLimits) -> SandboxResult:
     """Run a command in a virtual machine of its own.
 
     Raises:
         SandboxFailed: A file is not the pinned one, the machine could not start, or the job prevented the report of its
             outcome.
     """
-    job = Job(files=files, argv=argv, limits=limits)
+    job = SandboxJob(files=files, argv=argv, limits=limits)
     program, kernel = await to_thread(pinned_files)
     python = find_program("python3")
     busybox = find_program("busybox")
@@ -94,7 +94,7 @@ def _pinned_file(line: str) -> Path:
     return Path(path)
 
 
-def configuration(kernel: Path, system: str, size: int, limits: Limits) -> dict[str, object]:
+def configuration(kernel: Path, system: str, size: int, limits: SandboxLimits) -> dict[str, object]:
     """The machine as Firecracker's ``--config-file`` describes it: without a disk or a network card.
 
     Args:

@@ -22,7 +22,7 @@ LONGEST_PATH = 200
 ENVIRONMENT = {"PATH": "/usr/local/bin:/usr/bin:/bin", "HOME": str(FOLDER), "LANG": "C.UTF-8"}
 
 
-class Output(threading.Thread):
+class BoundedPipeReader(threading.Thread):
     """Reads a pipe to its end, so that its writer never waits, and keeps the beginning."""
 
     def __init__(self, pipe: IO[bytes] | None, limit: int) -> None:
@@ -58,8 +58,8 @@ def run(job: dict[str, Any]) -> dict[str, Any]:
         (FOLDER / name).write_bytes(content)
 
     process = start_program(job)
-    stdout = Output(process.stdout, limits["output"])
-    stderr = Output(process.stderr, limits["output"])
+    stdout = BoundedPipeReader(process.stdout, limits["output"])
+    stderr = BoundedPipeReader(process.stderr, limits["output"])
     timed_out = False
     try:
         exit_code = process.wait(limits["seconds"])

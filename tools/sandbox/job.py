@@ -14,8 +14,8 @@ from typing import Annotated, Literal, Self, cast
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.types import FrozenModel
 from countermand.tools.sandbox.inside import LONGEST_PATH
 
 IsolationLevel = Literal["shared-kernel", "vm"]
@@ -52,7 +52,7 @@ FilePath = Annotated[str, AfterValidator(_relative)]
 """The path of a file in a job's folder."""
 
 
-class Limits(Frozen):
+class SandboxLimits(FrozenModel):
     """What a job may use. It is stopped after ``seconds``; beyond the other limits, its system calls fail."""
 
     seconds: float = Field(default=10, gt=0, description="Time until the job is stopped.")
@@ -63,19 +63,19 @@ class Limits(Frozen):
     output: int = Field(default=50_000, ge=1, description="Bytes returned of stdout, of stderr and of all files.")
 
 
-class _Encoded(Frozen):
+class _Base64Model(FrozenModel):
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
 
-class Job(_Encoded):
+class SandboxJob(_Base64Model):
     """A command, and the files in its folder."""
 
     files: Mapping[FilePath, bytes]
     argv: Sequence[str] = Field(min_length=1)
-    limits: Limits
+    limits: SandboxLimits
 
 
-class Outcome(_Encoded):
+class JobOutcome(_Base64Model):
     """The outcome of a job.
 
     Attributes:
@@ -92,36 +92,36 @@ class Outcome(_Encoded):
     timed_out: bool
 
 
-class SandboxResult(Outcome):
+class SandboxResult(JobOutcome):
     """The outcome of a job, and the sandbox that it ran in."""
 
     backend: str
     isolation_level: IsolationLevel
 
     @classmethod
-    def of(cls, outcome: Outcome, *, backend: str, isolation_level: IsolationLevel) -> Self:
+    def of(cls, outcome: JobOutcome, *, backend: str, isolation_level: IsolationLevel) -> Self:
         """Add the sandbox to an outcome. The backend names itself, because a job could forge anything in its report."""
         return cls(**dict(outcome), backend=backend, isolation_level=isolation_level)
 
 
-Sandbox = Callable[[Mapping[str, bytes], Sequence[str], Limits], Awaitable[SandboxResult]]
+Sandbox = Callable[[Mapping[str, bytes], Sequence[str], SandboxLimits], Awaitable[SandboxResult]]
 """A backend: runs a command on some files within limits. Raises ``SandboxFailed``."""
 
 
-def largest_report(limits: Limits) -> int:
+def largest_report(limits: SandboxLimits) -> int:
     """Return the maximum size in bytes of a genuine report. JSON may escape one character as six bytes."""
     # Stdout and stderr each take up to 6 times the limit, and the files up to twice. The constant is for paths.
     return 14 * limits.output + 100_000
 
 
-def parse_outcome(report: bytes) -> Outcome:
+def parse_outcome(report: bytes) -> JobOutcome:
     """Check the report from a sandbox.
 
     Raises:
         SandboxFailed: The text is not a report. The message quotes its end, where programs write their errors.
     """
     try:
-        return Outcome.model_validate_json(report)
+        return JobOutcome.model_validate_json(report)
     except ValidationError as error:
         printed = as_one_line(report[-300:].decode("utf-8", "replace")) or "nothing"
         raise SandboxFailed(f"the sandbox did not report the job's outcome; it printed: {printed}") from error

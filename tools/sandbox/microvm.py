@@ -15,9 +15,9 @@ from countermand.tools.sandbox.job import (
     ACCOUNT,
     INSIDE,
     PATH,
-    Job,
-    Limits,
     SandboxFailed,
+    SandboxJob,
+    SandboxLimits,
     SandboxResult,
     largest_report,
     parse_outcome,
@@ -62,13 +62,13 @@ _PROGRAM = 0o100755
 _LINK = 0o120777
 
 
-async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -> SandboxResult:
+async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: SandboxLimits) -> SandboxResult:
     """Run a command in a virtual machine of its own.
 
     Raises:
         SandboxFailed: The machine could not start, or the job prevented the report of its outcome.
     """
-    job = Job(files=files, argv=argv, limits=limits)
+    job = SandboxJob(files=files, argv=argv, limits=limits)
     if not _accelerators:
         # Without KVM, QEMU emulates the processor ("tcg"), which is slower.
         _accelerators.append("kvm" if await _has_kvm() else "tcg")
@@ -78,7 +78,7 @@ async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -
 
 async def _has_kvm() -> bool:
     """Whether KVM works here, judged by booting a machine with a job that does nothing."""
-    trial = Job(files={}, argv=["true"], limits=Limits())
+    trial = SandboxJob(files={}, argv=["true"], limits=SandboxLimits())
     try:
         parse_outcome(await _boot(trial, "kvm", PROBE))
     except SandboxFailed:
@@ -86,7 +86,7 @@ async def _has_kvm() -> bool:
     return True
 
 
-async def _boot(job: Job, accelerator: str, seconds: float) -> bytes:
+async def _boot(job: SandboxJob, accelerator: str, seconds: float) -> bytes:
     """Start a machine, and return what it reports before it stops."""
     qemu = find_program("qemu-system-x86_64")
     busybox = find_program("busybox")
@@ -116,7 +116,7 @@ async def _boot(job: Job, accelerator: str, seconds: float) -> bytes:
         )
 
 
-def guest_memory_mib(limits: Limits, system_bytes: int) -> int:
+def guest_memory_mib(limits: SandboxLimits, system_bytes: int) -> int:
     """The memory that a machine needs. It has no disk, so the job's files and the system's are in memory too."""
     return (limits.memory + limits.disk + 4 * system_bytes) // 2**20
 

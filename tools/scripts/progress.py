@@ -1,8 +1,8 @@
-"""A script's progress: its tool calls, their answers, and its result. Importing this needs no interpreter."""
+"""A script's progress: its tool calls, their results, and its output. Importing this needs no interpreter."""
 
 from pydantic import Field, JsonValue
 
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 RUN_PLAN_SCRIPT = "run_plan_script"
 
@@ -10,25 +10,25 @@ MAX_CALLS = 50
 """The maximum number of tool calls in one script."""
 
 
-class HostCall(Frozen):
+class ScriptToolCall(FrozenModel):
     """A tool call that a script makes."""
 
     tool: str
     args: JsonObject
 
 
-class AnsweredCall(Frozen):
+class CompletedScriptCall(FrozenModel):
     """A call with its result; or the reason for its refusal, which the script receives as ``RuntimeError``."""
 
-    call: HostCall
+    call: ScriptToolCall
     result: JsonValue = None
     refusal: str = ""
 
 
-class ScriptProgress(Frozen):
+class ScriptProgress(FrozenModel):
     """Where a script is: it makes ``call`` next, or it failed with ``error``, or it ended with ``output``."""
 
-    call: HostCall | None = None
+    call: ScriptToolCall | None = None
     error: str = ""
     output: JsonValue = Field(default=None, description="The value of the script's last line.")
     printed: str = ""

@@ -10,15 +10,21 @@ from pydantic import BaseModel, Field, ValidationError
 
 from countermand._imports import needs_extra
 from countermand.saga.model.errors import SagaFailed, ToolDeclarationError, ToolRefused
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.reports import Cause, CauseKind
+from countermand.saga.model.reports import CauseKind, RollbackCause
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.internals import injected_names, without_injected
-from countermand.tools.adapters.results import as_json
+from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.adapters.saga_tool import SagaTool, current_scope
-from countermand.tools.scripts.progress import MAX_CALLS, RUN_PLAN_SCRIPT, AnsweredCall, HostCall, ScriptProgress
+from countermand.tools.scripts.progress import (
+    MAX_CALLS,
+    RUN_PLAN_SCRIPT,
+    CompletedScriptCall,
+    ScriptProgress,
+    ScriptToolCall,
+)
 
 _DESCRIPTION = """Run a Python script that calls your tools, as steps of this transaction.
 
@@ -28,7 +34,7 @@ the same message.
 It can call: {names}."""
 
 
-class _Arguments(BaseModel):
+class _ScriptArguments(BaseModel):
     script: str = Field(
         min_length=1,
         max_length=20_000,
@@ -60,34 +66,34 @@ def plan_script_tool(*tools: SagaTool) -> BaseTool:
     by_name = {tool.name: tool.model_copy(update={"handle_validation_error": False}) for tool in tools}
 
     def run(script: str) -> JsonObject:
-        execution = _Execution(script, by_name)
+        execution = _ScriptExecution(script, by_name)
         while call := execution.next_call():
             with execution.passing_on_refusal(call):
-                execution.answer(call, execution.tool_for(call).invoke(_as_input(call)))
+                execution.record_result(call, execution.tool_for(call).invoke(_as_input(call)))
         return execution.result()
 
     async def arun(script: str) -> JsonObject:
-        execution = _Execution(script, by_name)
+        execution = _ScriptExecution(script, by_name)
         while call := await asyncio.to_thread(execution.next_call):
             with execution.passing_on_refusal(call):
-                execution.answer(call, await execution.tool_for(call).ainvoke(_as_input(call)))
+                execution.record_result(call, await execution.tool_for(call).ainvoke(_as_input(call)))
         return execution.result()
 
     description = _DESCRIPTION.format(names=", ".join(by_name))
-    tool = StructuredTool.from_function(run, arun, RUN_PLAN_SCRIPT, description, args_schema=_Arguments)
+    tool = StructuredTool.from_function(run, arun, RUN_PLAN_SCRIPT, description, args_schema=_ScriptArguments)
     return CompositeTool.from_tool(tool, tools)
 
 
-class _Execution:
-    """One execution of a script, with the answers to its calls so far."""
+class _ScriptExecution:
+    """One execution of a script, with the results of its calls so far."""
 
     def __init__(self, script: str, tools: Mapping[str, SagaTool]) -> None:
         self._script = script
         self._tools = tools
-        self._answered: list[AnsweredCall] = []
+        self._answered: list[CompletedScriptCall] = []
         self._progress = ScriptProgress()
 
-    def next_call(self) -> HostCall | None:
+    def next_call(self) -> ScriptToolCall | None:
         """Run the script up to its next call; None if it has ended. Raises ``SagaFailed`` if it fails."""
         with needs_extra("scripts", RUN_PLAN_SCRIPT):
             from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
@@ -99,7 +105,7 @@ class _Execution:
             raise _failure(f"it makes more than {MAX_CALLS} calls")
         return self._progress.call
 
-    def tool_for(self, call: HostCall) -> SagaTool:
+    def tool_for(self, call: ScriptToolCall) -> SagaTool:
         """Return the tool of a call. Raises ``ToolRefused`` if a script may not make that call."""
         tool = self._tools.get(call.tool)
         if tool is None:
@@ -111,33 +117,33 @@ class _Execution:
         passed = call.args.keys() - without_injected(tool, call.args).keys()
         if injected := expected | passed:
             if scope := current_scope():
-                scope.note_unparsed(tool.declaration, call.args, None)
+                scope.record_unparsed(tool.declaration, call.args, None)
             raise ToolRefused(f"a script can't pass the injected argument {min(injected)!r}: call {tool.name} directly")
         return tool
 
-    def answer(self, call: HostCall, result: object) -> None:
+    def record_result(self, call: ScriptToolCall, result: object) -> None:
         """Give the script the result of its call."""
-        self._answered.append(AnsweredCall(call=call, result=as_json(result)))
+        self._answered.append(CompletedScriptCall(call=call, result=as_json(result)))
 
     @contextmanager
-    def passing_on_refusal(self, call: HostCall) -> Generator[None]:
+    def passing_on_refusal(self, call: ScriptToolCall) -> Generator[None]:
         """Give the script the refusal of its call. It can't catch anything else, such as an interrupt."""
         try:
             yield
         except ToolRefused as refusal:
-            self._answered.append(AnsweredCall(call=call, refusal=str(refusal) or f"{call.tool} was refused"))
+            self._answered.append(CompletedScriptCall(call=call, refusal=str(refusal) or f"{call.tool} was refused"))
         except ValidationError as error:
-            self._answered.append(AnsweredCall(call=call, refusal=f"invalid arguments: {as_one_line(error)}"))
+            self._answered.append(CompletedScriptCall(call=call, refusal=f"invalid arguments: {as_one_line(error)}"))
 
     def result(self) -> JsonObject:
         """The value of the script's last line, and what it has printed."""
         return {"output": self._progress.output, "printed": self._progress.printed}
 
 
-def _as_input(call: HostCall) -> ToolCall:
+def _as_input(call: ScriptToolCall) -> ToolCall:
     """Wrap a call's arguments. LangChain would take bare ones with ``type="tool_call"`` for such a wrapper."""
     return ToolCall(type="tool_call", name=call.tool, args=call.args, id=None)
 
 
 def _failure(reason: str) -> SagaFailed:
-    return SagaFailed(Cause(kind=CauseKind.ABORTED, message=masked_for_log(f"the script failed: {reason}")))
+    return SagaFailed(RollbackCause(kind=CauseKind.ABORTED, message=masked_for_log(f"the script failed: {reason}")))

@@ -10,17 +10,17 @@ from typing import cast
 
 from pydantic_monty import MontyClassProxy, MontyClassTypeProxy, MontyNamedTuple
 
-from countermand.saga.model.values import MAX_DEPTH
+from countermand.saga.model.serialization import MAX_DEPTH
 
 _MAX_BITS = 2_000
 """Python may refuse to write a longer integer (``sys.set_int_max_str_digits``)."""
 
 
-class TooLarge(Exception):
+class ValueTooLarge(Exception):
     """A script's value is too large, or nested too deeply. The message is for the model."""
 
 
-class Budget:
+class ByteBudget:
     """The bytes that some values may have together. ``subject`` names them in errors."""
 
     def __init__(self, subject: str, limit: int) -> None:
@@ -29,13 +29,13 @@ class Budget:
         self._spent = 0
 
     def spend(self, value: object, depth: int = 0) -> None:
-        """Count a value by its approximate size as text. Raises ``TooLarge`` as soon as the limit is exceeded."""
+        """Count a value by its approximate size as text. Raises ``ValueTooLarge`` as soon as the limit is exceeded."""
         parts = _parts_of(value)
         if parts is None:
             self._count(self._size_of(value) + len(","))
             return
         if depth == MAX_DEPTH:
-            raise TooLarge(f"{self._subject}: nested deeper than {MAX_DEPTH} levels: use a flatter value")
+            raise ValueTooLarge(f"{self._subject}: nested deeper than {MAX_DEPTH} levels: use a flatter value")
 
         self._count(len("[]"))
         for part in parts:
@@ -44,7 +44,7 @@ class Budget:
     def _size_of(self, value: object) -> int:
         """The bytes that a value without parts has as text."""
         if isinstance(value, int) and value.bit_length() > _MAX_BITS:
-            raise TooLarge(f"{self._subject}: an integer has more than {_MAX_BITS:,} bits: use a smaller number")
+            raise ValueTooLarge(f"{self._subject}: an integer has more than {_MAX_BITS:,} bits: use a smaller number")
         if isinstance(value, str | bytes) and len(value) > self._limit:
             # The value is too large in any case, so ``repr`` need not make a copy of it.
             return len(value)
@@ -53,7 +53,7 @@ class Budget:
     def _count(self, size: int) -> None:
         self._spent += size
         if self._spent > self._limit:
-            raise TooLarge(f"{self._subject}: larger than {self._limit:,} bytes: use less data")
+            raise ValueTooLarge(f"{self._subject}: larger than {self._limit:,} bytes: use less data")
 
 
 def _parts_of(value: object) -> Iterable[object] | None:

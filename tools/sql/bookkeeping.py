@@ -1,4 +1,4 @@
-"""The tables that the SQL kit adds to a database, and the meaning of each database's errors."""
+"""The tables that the SQL tools add to a database, and the meaning of each database's errors."""
 
 from sqlalchemy import (
     JSON,
@@ -18,8 +18,8 @@ from sqlalchemy import (
 from sqlalchemy.dialects.mysql import LONGTEXT
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, NotSupportedError, ProgrammingError
 
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.storage.schema import Schema
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.storage.schema import VersionedSchema
 
 BOOKKEEPING = MetaData()
 
@@ -43,7 +43,7 @@ JOURNAL = Table(
 )
 """All calls and undos, in order. An entry is needed for as long as its saga can be undone or revoked."""
 
-MARKS = Table(
+ROW_LOCKS = Table(
     "countermand_marks",
     BOOKKEEPING,
     Column("no", _SERIAL, primary_key=True),
@@ -73,7 +73,7 @@ WAITS = Table(
 )
 """The calls that wait for other sagas now. Times are Unix seconds; a wrong clock only changes who is served first."""
 
-SCHEMA = Schema("journal", BOOKKEEPING, version=1)
+SCHEMA = VersionedSchema("journal", BOOKKEEPING, version=1)
 
 
 # PostgreSQL identifies an error by an SQLSTATE, MySQL and MariaDB by a number, and SQLite by a name.
@@ -98,7 +98,7 @@ _READ_ONLY_CODES = {"25006", 1792, "SQLITE_READONLY"}
 """A write in a read-only transaction, on PostgreSQL, MySQL and SQLite."""
 
 
-class Contention(Exception):
+class TransactionContention(Exception):
     """A concurrent transaction interfered with this transaction, which must be retried."""
 
 
@@ -117,7 +117,7 @@ def is_conflict(error: DBAPIError) -> bool:
 def is_rejection(error: DBAPIError) -> bool:
     """Whether the database would reject the statement again: for a constraint, a trigger, a privilege or a mistake."""
     if any(table in (error.statement or "") for table in BOOKKEEPING.tables):
-        # A failure in the kit's own tables is no reason to refuse the call: no other arguments would help.
+        # A failure in the bookkeeping tables is no reason to refuse the call: no other arguments would help.
         return False
     rejected = isinstance(error, IntegrityError | DataError | ProgrammingError | NotSupportedError)
     return rejected or bool(_codes(error) & _REJECTION_CODES)

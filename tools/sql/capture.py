@@ -1,17 +1,14 @@
 """Captures the row images of every INSERT, UPDATE and DELETE that SQLAlchemy builds, as Seata's AT mode does.
 
-A tool's function only says what to write, but its undo needs to know what was there before. So ``Capture`` listens to
-the call's connection. For ``UPDATE items SET price = 7 WHERE id = 17`` it does this:
+A tool's function only says what to write, but its undo needs to know what was there before. So ``ChangeCapture``
+listens to the call's connection. For ``UPDATE items SET price = 7 WHERE id = 17`` it does this:
 
 1. Before the statement, it locks and reads the rows that meet the ``WHERE``: ``{"id": 17, "price": 9}``.
 2. After the statement, it reads the same rows again by their keys: ``{"id": 17, "price": 7}``.
-3. It keeps each pair of images as a ``Change``, for the journal.
+3. It keeps each pair of images as a ``RowChange``, for the journal.
 
 ``Rows``, an ORM session and Core statements all pass through here. Raw SQL and triggers do not. The dialect detects
 their writes afterwards, and the call is then refused; see ``check_accounted``.
-
-The *referrers* of a row are the rows that refer to it by a foreign key. A key's action is ``PASSIVE`` if it changes
-none of them. A *counter* is a column that the tool changes with ``rows.add``.
 """
 
 import re
@@ -25,10 +22,10 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.exc import InvalidRequestError
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.wording import for_developer
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
-from countermand.tools.sql.images import Change, Image, differing_columns, matches, only_columns, row_name
-from countermand.tools.sql.tables import Definition, RowId, Tables
+from countermand.tools.sql.row_images import RowChange, RowImage, differing_columns, matches, only_columns, row_name
+from countermand.tools.sql.tables import RowId, TableCatalog, TableDefinition
 
 COUNTS = "countermand_counts"
 """The SQLAlchemy execution option that marks an update as an addition to counters. Its value lists their columns."""
@@ -44,31 +41,31 @@ Parameters = Mapping[str, object]
 
 
 @dataclass(frozen=True)
-class _Target:
+class _AffectedRow:
     """A row that the running statement changes, and the rows that an ``ON UPDATE`` action would change with it."""
 
-    key: Image
-    before: Image
-    referrers: Mapping[ForeignKey, list[Image]] = field(default_factory=dict[ForeignKey, list[Image]])
+    key: RowImage
+    before: RowImage
+    referrers: Mapping[ForeignKey, list[RowImage]] = field(default_factory=dict[ForeignKey, list[RowImage]])
 
 
-class Capture:
+class ChangeCapture:
     """The changes of one call.
 
     Attributes:
         changes: In order; an undo reverses them one by one, the last first.
         needs_rehearsal: Whether the undo has to be tried in a savepoint before the call commits, because only that can
-            show that it works. No trial is needed if each statement changed one row of a ``TableVersion.plain``
+            show that it works. No trial is needed if each statement changed one row of a ``TableMetadata.plain``
             table: one without triggers, rules or missing privileges.
     """
 
-    def __init__(self, tables: Tables) -> None:
-        self.changes: list[Change] = []
+    def __init__(self, tables: TableCatalog) -> None:
+        self.changes: list[RowChange] = []
         self.needs_rehearsal = False
         self._tables = tables
         self._connection = tables.connection
         # The rows of the running UPDATE or DELETE.
-        self._targets: list[_Target] = []
+        self._targets: list[_AffectedRow] = []
         # The rows whose ON DELETE actions are being carried out, the outermost first.
         self._deleting: list[RowId] = []
         # For each open savepoint, the number of changes that were made before it.
@@ -116,7 +113,7 @@ class Capture:
         definition = self._table_of(statement)
         deleting = isinstance(statement, Delete)
         where = true() if statement.whereclause is None else statement.whereclause
-        images: list[Image] = []
+        images: list[RowImage] = []
         # A bulk statement is executed once for each set of parameters.
         for parameters in multiparams or [params]:
             images += self._tables.images(definition, statement.table, where, parameters, deleting=deleting)
@@ -126,19 +123,19 @@ class Capture:
         else:
             self._targets = self._prepare_update(definition, images)
 
-    def _prepare_update(self, definition: Definition, images: Sequence[Image]) -> list[_Target]:
+    def _prepare_update(self, definition: TableDefinition, images: Sequence[RowImage]) -> list[_AffectedRow]:
         """Read the referrers of the rows to be updated, before an ``ON UPDATE`` action can change them."""
         foreign_keys = _foreign_keys_that_follow_updates(definition)
-        targets: list[_Target] = []
+        targets: list[_AffectedRow] = []
         for image in images:
             key = only_columns(image, definition.key)
             referrers = {foreign_key: self._tables.referrers(foreign_key, key) for foreign_key in foreign_keys}
-            targets.append(_Target(key, image, referrers))
+            targets.append(_AffectedRow(key, image, referrers))
         return targets
 
-    def _prepare_delete(self, definition: Definition, images: Sequence[Image]) -> list[_Target]:
+    def _prepare_delete(self, definition: TableDefinition, images: Sequence[RowImage]) -> list[_AffectedRow]:
         """Carry out the ``ON DELETE`` actions of the rows to be deleted, and return the rows that are then left."""
-        targets = [_Target(only_columns(image, definition.key), image) for image in images]
+        targets = [_AffectedRow(only_columns(image, definition.key), image) for image in images]
         if all(foreign_key.on_delete in PASSIVE for foreign_key in definition.children):
             return targets
 
@@ -146,14 +143,14 @@ class Capture:
             self._run_on_delete_actions(definition, target.key)
 
         # In a table that refers to itself, the actions may have changed or deleted some of the targets.
-        remaining: list[_Target] = []
+        remaining: list[_AffectedRow] = []
         for target in targets:
             image = self._tables.image(definition, target.key)
             if image is not None:
-                remaining.append(_Target(target.key, image))
+                remaining.append(_AffectedRow(target.key, image))
         return remaining
 
-    def _run_on_delete_actions(self, definition: Definition, key: Image) -> None:
+    def _run_on_delete_actions(self, definition: TableDefinition, key: RowImage) -> None:
         """Delete or detach the rows that refer to a row, as the database's ``ON DELETE`` actions would.
 
         The database would do that unseen. Our own statements are captured like the tool's, children before their
@@ -233,14 +230,14 @@ class Capture:
                 f"the statement changed {result.rowcount} rows of {definition.name}, not {len(self._targets)}"
             )
 
-    def _record_delete(self, definition: Definition, target: _Target) -> None:
+    def _record_delete(self, definition: TableDefinition, target: _AffectedRow) -> None:
         if self._tables.image(definition, target.key) is not None:
             row = row_name(definition.name, target.key.values())
             raise ToolRefused(f"a trigger or rule keeps {row} from being deleted")
         self.changes.append(self._account_for(definition, before=target.before, after=None))
 
     def _record_update(
-        self, definition: Definition, target: _Target, assigned: Iterable[str], counters: Sequence[str]
+        self, definition: TableDefinition, target: _AffectedRow, assigned: Iterable[str], counters: Sequence[str]
     ) -> None:
         """Record the update of one row. The statement has set ``assigned``; ``rows.add`` has added to ``counters``."""
         after = self._tables.image(definition, target.key)
@@ -256,13 +253,13 @@ class Capture:
             change = change.model_copy(update={"counted": True, "written": counters})
         self.changes.append(change.model_copy(update={"cascaded": cascaded}))
 
-    def _record_on_update_actions(self, target: _Target, parent: Change) -> tuple[Change, ...]:
+    def _record_on_update_actions(self, target: _AffectedRow, parent: RowChange) -> tuple[RowChange, ...]:
         """Capture what the ``ON UPDATE`` actions of foreign keys have done to the rows that refer to an updated row.
 
         ``SET NULL`` and ``SET DEFAULT`` need an undo of their own, so they are added to the call's changes. The changes
         of ``CASCADE`` are returned instead, because the database reverses them when the parent's value is restored.
         """
-        cascaded: list[Change] = []
+        cascaded: list[RowChange] = []
         for foreign_key, referrers in target.referrers.items():
             if not referrers or not parent.affects(foreign_key.referred):
                 continue
@@ -275,15 +272,15 @@ class Capture:
         return tuple(cascaded)
 
     def _changes_of_referrers(
-        self, foreign_key: ForeignKey, referrers: Sequence[Image], parent: Change
-    ) -> list[Change]:
+        self, foreign_key: ForeignKey, referrers: Sequence[RowImage], parent: RowChange
+    ) -> list[RowChange]:
         """Read the referrers of an updated row again, and pair each with its image from before the update."""
         child = self._tables.writable(foreign_key.child)
         has_referrers_of_its_own = any(set(further.referred) & set(foreign_key.columns) for further in child.children)
         if has_referrers_of_its_own:
             raise ToolRefused(f"the change would cascade through {child.name} to further tables, which can't be undone")
 
-        changes: list[Change] = []
+        changes: list[RowChange] = []
         for before in referrers:
             key = only_columns(before, child.key)
             if child.name == parent.table and key == parent.key:
@@ -295,9 +292,14 @@ class Capture:
         return changes
 
     def _account_for(
-        self, definition: Definition, *, before: Image | None, after: Image | None, assigned: Iterable[str] = ()
-    ) -> Change:
-        """Count one write to a row as captured, so that the dialect will not report it, and return its ``Change``."""
+        self,
+        definition: TableDefinition,
+        *,
+        before: RowImage | None,
+        after: RowImage | None,
+        assigned: Iterable[str] = (),
+    ) -> RowChange:
+        """Count one write to a row as captured, so that the dialect does not report it. Return its ``RowChange``."""
         self._tables.dialect.accounted[definition.name] += 1
         if not definition.version.plain:
             self.needs_rehearsal = True
@@ -313,9 +315,9 @@ class Capture:
             # An update has also written the columns that it has set to the values that they already had.
             written = tuple(only_columns(after, [*differing_columns(before, after), *assigned]))
         kinds = {name: definition.kinds[name] for name in written}
-        return Change(table=definition.name, key=key, before=before, after=after, written=written, kinds=kinds)
+        return RowChange(table=definition.name, key=key, before=before, after=after, written=written, kinds=kinds)
 
-    def _table_of(self, statement: Insert | Update | Delete) -> Definition:
+    def _table_of(self, statement: Insert | Update | Delete) -> TableDefinition:
         if not isinstance(statement.table, TableClause):
             raise ToolRefused("a write to a join or an alias can't be undone: write to the table itself")
         return self._tables.writable(statement.table.fullname)
@@ -339,14 +341,14 @@ class Capture:
         raise _ends_transaction()
 
 
-def check_accounted(tables: Tables) -> None:
+def check_accounted(tables: TableCatalog) -> None:
     """Raise ``ToolRefused`` if the transaction wrote anything that is neither accounted for nor harmless."""
-    stray = tables.dialect.stray_writes(tables.harmless)
-    if CATALOG in stray:
+    uncaptured = tables.dialect.uncaptured_writes(tables.harmless)
+    if CATALOG in uncaptured:
         raise ToolRefused("DDL, TRUNCATE and writes to large objects can't be undone: insert, update or delete rows")
-    if stray:
-        reason = f"a trigger, a rule or raw SQL writes to {', '.join(stray)}, which can't be undone"
-        raise ToolRefused(for_developer(reason, f"if that may remain after an undo, declare harmless={stray}"))
+    if uncaptured:
+        reason = f"a trigger, a rule or raw SQL writes to {', '.join(uncaptured)}, which can't be undone"
+        raise ToolRefused(for_developer(reason, f"if that may remain after an undo, declare harmless={uncaptured}"))
 
 
 def _inserted_keys(result: CursorResult[Any]) -> Sequence[Sequence[object]]:
@@ -361,7 +363,7 @@ def _inserted_keys(result: CursorResult[Any]) -> Sequence[Sequence[object]]:
     return keys if is_complete else []
 
 
-def _foreign_keys_that_follow_updates(definition: Definition) -> list[ForeignKey]:
+def _foreign_keys_that_follow_updates(definition: TableDefinition) -> list[ForeignKey]:
     """Return the foreign keys whose ``ON UPDATE`` action may change other rows when this table is updated."""
     following: list[ForeignKey] = []
     for foreign_key in definition.children:
@@ -372,7 +374,7 @@ def _foreign_keys_that_follow_updates(definition: Definition) -> list[ForeignKey
     return following
 
 
-def _on_delete_statement(foreign_key: ForeignKey, child: Definition) -> Update | Delete:
+def _on_delete_statement(foreign_key: ForeignKey, child: TableDefinition) -> Update | Delete:
     """Build the statement that does what a foreign key's ``ON DELETE`` action would do. The caller adds the WHERE."""
     values: dict[str, Any] = dict.fromkeys(foreign_key.columns, None)
     match foreign_key.on_delete:
@@ -405,7 +407,7 @@ def _ends_transaction() -> ToolRefused:
     return ToolRefused("a tool must not end its transaction: it is committed when the function returns")
 
 
-def _key_was_changed(definition: Definition) -> ToolRefused:
+def _key_was_changed(definition: TableDefinition) -> ToolRefused:
     """The refusal for an update after which a row is no longer found under its primary key."""
     key = ", ".join(definition.key)
     return ToolRefused(f"{definition.name}.{key} is the primary key: insert a new row and delete the old one")

@@ -1,9 +1,9 @@
 """``Database`` and ``@sql_tool``: tools that read and write a SQL database, in one transaction per call.
 
 The user writes only the business rule. The rest of this package supplies the undo and the probe. A writing call passes
-through ``waiting.py`` (wait for other sagas), ``Transactions.transact`` (one transaction, in a thread), and
-``journal.py``, which runs the function with its ``Rows``, captures the changes, and marks the changed rows. A *mark*
-keeps other sagas from a row until the saga that has changed the row has ended (``marks.py``).
+through ``lock_waits.py`` (wait for other sagas), ``TransactionRunner.transact`` (one transaction, in a thread), and
+``journal.py``, which runs the function with its ``Rows``, captures the changes, and locks the changed rows against
+other sagas until the call's saga ends (``row_locks.py``).
 """
 
 import asyncio
@@ -24,41 +24,46 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, ProgrammingError
 from typing_extensions import Unpack
 
+from countermand.saga.model.changed_values import UndoPreview
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
-from countermand.saga.model.options import Cost, Execution, Guarantees, ToolOptions
-from countermand.saga.model.outlook import Outlook
-from countermand.saga.model.retries import CALL_TIMEOUT
-from countermand.saga.model.tool import ArgsT, ResultT
-from countermand.saga.model.types import Probed, StepContext, Undone
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.tool_options import Cost, Execution, Guarantees, ToolOptions
+from countermand.saga.model.tool_spec import ArgsT, ResultT
+from countermand.saga.model.types import ProbeResult, StepContext, UndoResult
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.storage.schema import SchemaMismatch
-from countermand.tools.decorator import compensable, read_only
+from countermand.tools.decorators import compensable, read_only
 from countermand.tools.sql.bookkeeping import (
     SCHEMA,
-    Contention,
+    TransactionContention,
     is_conflict,
     is_read_only,
     is_rejection,
     reason_of,
 )
-from countermand.tools.sql.dialects.base import Dialect, Harmless
-from countermand.tools.sql.dialects.mysql import MySQL
-from countermand.tools.sql.dialects.postgresql import PostgreSQL
-from countermand.tools.sql.dialects.sqlite import SQLite
+from countermand.tools.sql.dialects.base import IgnoredChangePatterns, SqlDialect
+from countermand.tools.sql.dialects.mysql import MySqlDialect
+from countermand.tools.sql.dialects.postgresql import PostgreSqlDialect
+from countermand.tools.sql.dialects.sqlite import SqliteDialect
 from countermand.tools.sql.journal import find_by_key, preview_undo, undo_once, write_once
+from countermand.tools.sql.lock_waits import SWEEP_EVERY, sweep, when_free
 from countermand.tools.sql.rows import Rows
-from countermand.tools.sql.tables import Definition, Tables
-from countermand.tools.sql.waiting import SWEEP_EVERY, sweep, when_free
+from countermand.tools.sql.tables import TableCatalog, TableDefinition
 
 T = TypeVar("T")
 
-_DIALECTS: dict[str, type[Dialect]] = {"sqlite": SQLite, "postgresql": PostgreSQL, "mysql": MySQL, "mariadb": MySQL}
+_DIALECTS: dict[str, type[SqlDialect]] = {
+    "sqlite": SqliteDialect,
+    "postgresql": PostgreSqlDialect,
+    "mysql": MySqlDialect,
+    "mariadb": MySqlDialect,
+}
 _MAX_CONFLICTS = 20
 _UNDO_WAIT = timedelta(seconds=5)
 """How long one attempt at an undo waits for other sagas.
 
-A rollback never waits, because its saga still holds its marks. A revocation may: its saga has committed, and other
+A rollback never waits, because its saga still holds its locks. A revocation may: its saga has committed, and other
 sagas have been free to use the rows since.
 """
 
@@ -101,32 +106,32 @@ class Database:
     async def run(self, read: Callable[[Rows], T]) -> T:
         """Run a function in a read-only transaction. Raises ``ToolRefused`` or ``ToolUnavailable``."""
 
-        def work(tables: Tables) -> T:
+        def work(tables: TableCatalog) -> T:
             with Rows(tables) as rows:
                 return read(rows)
 
-        return await Transactions(lambda: self.url).transact(work, writes=False)
+        return await TransactionRunner(lambda: self.url).transact(work, writes=False)
 
 
 # Runs the transactions of SQL tools, in threads, and turns the errors of databases into those of tools.
 
 
 @dataclass(frozen=True)
-class Transactions:
+class TransactionRunner:
     """One tool's access to its database. ``url`` is called for each transaction, since the environment may change."""
 
     url: Callable[[], str]
-    harmless: Harmless = field(default_factory=Harmless)
+    harmless: IgnoredChangePatterns = field(default_factory=IgnoredChangePatterns)
 
-    async def write(self, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
+    async def write(self, work: Callable[[TableCatalog], T], call: StepContext, lock_timeout: timedelta) -> T:
         """Run a call's transaction once no other saga holds its rows. Raises as ``transact``, or ``ToolBusy``."""
         earlier_writes = next(_pool(self.url()).writes)
         if earlier_writes % SWEEP_EVERY == 0:
-            # Now and then, a write first releases the marks of sagas that have ended.
+            # Now and then, a write first releases the locks of sagas that have ended.
             await sweep(self.transact)
         return await when_free(self.transact, work, call, lock_timeout)
 
-    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Undone:
+    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> UndoResult:
         """Restore the rows that the call changed."""
         try:
             return await when_free(self.transact, lambda tables: undo_once(tables, call), call, _UNDO_WAIT)
@@ -138,12 +143,12 @@ class Transactions:
         except ToolRefused as error:
             raise ToolRefused(f"{error}; nothing was restored") from error
 
-    async def preview(self, call: StepContext) -> Outlook:
-        """Look at what the undo of a call would find."""
+    async def preview(self, call: StepContext) -> UndoPreview:
+        """Preview what the undo of a call would find."""
         # This needs a writing transaction, because the undo is tried in a savepoint.
         return await self.transact(lambda tables: preview_undo(tables, call))
 
-    async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
+    async def transact(self, work: Callable[[TableCatalog], T], *, writes: bool = True) -> T:
         """Run ``work`` in one transaction, in a thread; repeat it if it conflicts with a concurrent one.
 
         Raises:
@@ -163,14 +168,14 @@ class Transactions:
                     raise ToolRefused(f"the database rejects it: {reason}") from error
                 if not is_conflict(error):
                     raise ToolUnavailable(f"the database is unavailable: {reason}") from error
-            except Contention as contention:
+            except TransactionContention as contention:
                 reason = str(contention)
 
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
         raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts in a row ({reason})")
 
 
-class _Pool:
+class _ConnectionPool:
     """A process's connections to a database."""
 
     def __init__(self, url: str) -> None:
@@ -185,13 +190,13 @@ class _Pool:
             raise ToolRefused(f"the database's URL can't be used: {as_one_line(error)}") from error
 
         self.writes = count()
-        self._definitions: dict[str, Definition] = {}
+        self._definitions: dict[str, TableDefinition] = {}
         self._has_bookkeeping = False
         # SQLite allows one writer at a time. Without this lock, the others would poll, and some would starve.
-        self._writing = Lock() if self._dialect is SQLite else nullcontext()
+        self._writing = Lock() if self._dialect is SqliteDialect else nullcontext()
 
-    def run(self, work: Callable[[Tables], T], harmless: Harmless, *, writes: bool) -> T:
-        """Run ``work`` in one transaction. The first use of a pool also creates the SQL kit's own tables."""
+    def run(self, work: Callable[[TableCatalog], T], harmless: IgnoredChangePatterns, *, writes: bool) -> T:
+        """Run ``work`` in one transaction. The first use of a pool also creates the bookkeeping tables."""
         if not self._has_bookkeeping:
             try:
                 self._create_bookkeeping()
@@ -199,7 +204,7 @@ class _Pool:
                 # Another worker may have created the tables at the same time.
                 self._create_bookkeeping()
         with self._transaction(writes=writes) as dialect:
-            return work(Tables(dialect, self._definitions, harmless))
+            return work(TableCatalog(dialect, self._definitions, harmless))
 
     def _create_bookkeeping(self) -> None:
         with self._transaction(writes=True) as dialect:
@@ -210,7 +215,7 @@ class _Pool:
         self._has_bookkeeping = True
 
     @contextmanager
-    def _transaction(self, *, writes: bool) -> Generator[Dialect]:
+    def _transaction(self, *, writes: bool) -> Generator[SqlDialect]:
         lock = self._writing if writes else nullcontext()
         with lock, self._engine.connect() as connection, connection.begin():
             dialect = self._dialect(connection)
@@ -218,7 +223,7 @@ class _Pool:
             yield dialect
 
 
-_pool = cache(_Pool)
+_pool = cache(_ConnectionPool)
 """Returns the pool for a URL, which all tools of the process share."""
 
 
@@ -255,7 +260,7 @@ def sql_tool(
 
     Example::
 
-        class Item(Frozen):
+        class Item(FrozenModel):
             id: int
             name: str
 
@@ -267,7 +272,7 @@ def sql_tool(
         # A string would be taken as one pattern per character, and the pattern "*" declares everything harmless.
         raise ToolDeclarationError('harmless takes a list, such as harmless=["audit_log"]')
 
-    transactions = Transactions(lambda: database.url, Harmless((*database.harmless, *harmless)))
+    transactions = TransactionRunner(lambda: database.url, IgnoredChangePatterns((*database.harmless, *harmless)))
     execution = options.get("execution", Execution())
     if effect != "read":
         # A write waits for other sagas within its attempt, so the attempt needs that much more time.
@@ -283,7 +288,7 @@ def sql_tool(
                 lambda tables: write_once(tables, call, args, function, result_model), call, execution.lock_timeout
             )
 
-        async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
+        async def find(call: StepContext, _args: BaseModel) -> ProbeResult[ResultT]:
             return await transactions.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
 
         # The decorators read the tool's name, description and models from the function that they are given.
@@ -299,7 +304,7 @@ def sql_tool(
             probe=find,
             # The journal provides both: it has one entry for each key, which an early undo takes from its call.
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-            # The transaction has committed if the function returns. A row whose ``status`` is "failed" is no error.
+            # The transaction has committed if the function returns. A row whose ``status`` is "failed" is not an error.
             success=lambda _result: True,
             cost=cost,
             **options,

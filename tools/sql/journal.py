@@ -7,8 +7,7 @@ A call and its entry are one transaction, and keys are unique. For a call with t
 - The undo restores the images of ``k``, and adds ``k:undo``. A duplicate of the undo finds that entry.
 - An undo that arrives before its call adds ``k`` itself, as not effective. The late call finds it, and is refused.
 
-A call also places *marks* on its rows, which keep other sagas away until its own has ended (``marks.py``). A *counter*
-is a column that the tool changes with ``rows.add``.
+A call also locks its rows against other sagas until its own saga ends (``row_locks.py``).
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -18,42 +17,53 @@ from pydantic import BaseModel
 from sqlalchemy import Connection, RowMapping, select
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 
+from countermand.saga.model.changed_values import ChangedValue, UndoPreview, short_digest
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.outlook import Cell, Outlook, mark
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.saga.model.wording import for_developer
-from countermand.tools.sql.bookkeeping import JOURNAL, Contention, is_rejection, reason_of
-from countermand.tools.sql.capture import Capture
-from countermand.tools.sql.images import Change
-from countermand.tools.sql.marks import Busy, check_last_writer, check_refusal, marks_of, place_marks, remove_marks
+from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
+from countermand.tools.sql.bookkeeping import JOURNAL, TransactionContention, is_rejection, reason_of
+from countermand.tools.sql.capture import ChangeCapture
 from countermand.tools.sql.reversal import difference_of, rehearse, restore
+from countermand.tools.sql.row_images import RowChange
+from countermand.tools.sql.row_locks import (
+    RowLockBusy,
+    acquire_row_locks,
+    check_last_writer,
+    check_refusal,
+    remove_row_locks,
+    row_locks_of,
+)
 from countermand.tools.sql.rows import Rows
-from countermand.tools.sql.tables import Tables
+from countermand.tools.sql.tables import TableCatalog
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
-_MOST_PREVIEWED = 200
+_MAX_PREVIEWED = 200
 """How many columns and rows of one call a preview lists. The preview's trial of the undo covers all of them."""
 
 
-class _Images(Frozen):
+class _JournalImages(FrozenModel):
     """The JSON in the journal's column ``images``."""
 
-    model_config = Change.model_config
+    model_config = RowChange.model_config
 
-    changes: list[Change]
+    changes: list[RowChange]
 
 
 def write_once(
-    tables: Tables, call: StepContext, args: ArgsT, write: Callable[[Rows, ArgsT], ResultT], result_model: type[ResultT]
+    tables: TableCatalog,
+    call: StepContext,
+    args: ArgsT,
+    write: Callable[[Rows, ArgsT], ResultT],
+    result_model: type[ResultT],
 ) -> ResultT:
     """Execute a write once per key; a duplicate returns the first result.
 
     Raises:
         ToolRefused: ``write`` refuses or could not be undone, the call was undone, or its key had other arguments.
-        Busy: Another saga has marked a row.
-        Contention: The same call, or its undo, runs concurrently.
+        RowLockBusy: Another saga has locked a row.
+        TransactionContention: The same call, or its undo, runs concurrently.
     """
     if entry := _read_entry(tables.connection, call.key):
         if not _is_in_effect(tables.connection, call, entry):
@@ -65,7 +75,7 @@ def write_once(
     # The entry is added first, so that a concurrent undo of this call waits for this transaction.
     _add_entry(tables.connection, call.key, "do", effective=True)
 
-    capture = Capture(tables)
+    capture = ChangeCapture(tables)
     try:
         # The savepoint keeps the transaction usable after a failed statement, for ``check_refusal``.
         with tables.connection.begin_nested(), capture.listening(), Rows(tables, call.key) as rows:
@@ -74,30 +84,30 @@ def write_once(
         is_refusal = isinstance(error, ToolRefused) or is_rejection(error)
         # A tool that tried to commit has lost its connection.
         if is_refusal and not tables.connection.invalidated:
-            # If an open saga may have caused the refusal, this raises ``Busy``, and the call is tried again later.
+            # If an open saga may have caused the refusal, this raises ``RowLockBusy``, and the call is retried later.
             check_refusal(tables, call)
         raise
 
     if capture.needs_rehearsal:
         rehearse(tables, capture.changes)
-    place_marks(tables, call, capture.changes)
+    acquire_row_locks(tables, call, capture.changes)
 
-    images = _Images(changes=capture.changes).model_dump_json()
+    images = _JournalImages(changes=capture.changes).model_dump_json()
     outcome = {"args": args.model_dump_json(), "result": result.model_dump_json(), "images": images}
     tables.connection.execute(JOURNAL.update().where(JOURNAL.c.key == call.key).values(outcome))
     return result
 
 
-def undo_once(tables: Tables, call: StepContext) -> Undone:
+def undo_once(tables: TableCatalog, call: StepContext) -> UndoResult:
     """Restore the rows that a call changed, all or none.
 
     Raises:
         ToolRefused: A row was changed since.
-        Busy: Another saga has marked a row.
-        Contention: The call, or the same undo, runs concurrently.
+        RowLockBusy: Another saga has locked a row.
+        TransactionContention: The call, or the same undo, runs concurrently.
     """
     if earlier_undo := _read_entry(tables.connection, _undo_key(call)):
-        return Undone(effective=earlier_undo["effective"])
+        return UndoResult(effective=earlier_undo["effective"])
 
     entry = _read_entry(tables.connection, call.step_key)
     if entry is None:
@@ -105,37 +115,37 @@ def undo_once(tables: Tables, call: StepContext) -> Undone:
         _add_entry(tables.connection, call.step_key, "do", effective=False)
     if entry is None or not entry["effective"]:
         _add_entry(tables.connection, _undo_key(call), "undo", effective=False)
-        return Undone(effective=False)
+        return UndoResult(effective=False)
 
     _add_entry(tables.connection, _undo_key(call), "undo", effective=True)
     changes = _changes_of(entry)
     _check_and_restore(tables, call, changes)
-    remove_marks(tables, call, changes)
-    return Undone(effective=True)
+    remove_row_locks(tables, call, changes)
+    return UndoResult(effective=True)
 
 
-def preview_undo(tables: Tables, call: StepContext) -> Outlook:
+def preview_undo(tables: TableCatalog, call: StepContext) -> UndoPreview:
     """Describe what the undo of a call would change, and what would stop the undo. Nothing is changed."""
     entry = _read_entry(tables.connection, call.step_key)
     if entry is None or not _is_in_effect(tables.connection, call, entry):
-        return Outlook(is_gone=True)
+        return UndoPreview(is_gone=True)
 
     changes = _changes_of(entry)
-    marks = list(marks_of(tables, changes))
-    cells = tuple(_cells_of(tables, changes))
+    locks = list(row_locks_of(tables, changes))
+    cells = tuple(_changed_values_of(tables, changes))
     # A revocation orders the undos of its sagas by what each one changes, and by what it only uses, such as the
-    # customer to which an order refers. A row with a counter counts as changed although its mark is shared: a credit
+    # customer to which an order refers. A row with a counter counts as changed although its lock is shared: a credit
     # can only be undone after the debit that has spent it.
-    changed = tuple(mark(each.resource) for each in marks if each.change or not each.shared)
-    used = tuple(mark(each.resource) for each in marks if each.shared)
-    outlook = Outlook(cells=cells[:_MOST_PREVIEWED], changes=changed[:_MOST_PREVIEWED], uses=used[:_MOST_PREVIEWED])
+    changed = tuple(short_digest(each.resource) for each in locks if each.change or not each.shared)
+    used = tuple(short_digest(each.resource) for each in locks if each.shared)
+    preview = UndoPreview(cells=cells[:_MAX_PREVIEWED], changes=changed[:_MAX_PREVIEWED], uses=used[:_MAX_PREVIEWED])
 
     if obstacle := _try_undo(tables, call, changes):
-        return outlook.model_copy(update={"obstacle": obstacle})
-    return outlook
+        return preview.model_copy(update={"obstacle": obstacle})
+    return preview
 
 
-def _try_undo(tables: Tables, call: StepContext, changes: Sequence[Change]) -> str | None:
+def _try_undo(tables: TableCatalog, call: StepContext, changes: Sequence[RowChange]) -> str | None:
     """Run a call's undo in a savepoint that is always rolled back. Returns why the undo fails, or None if it works."""
     try:
         with tables.connection.begin_nested() as savepoint:
@@ -144,7 +154,7 @@ def _try_undo(tables: Tables, call: StepContext, changes: Sequence[Change]) -> s
     except OperationalError:
         # A deadlock or a lost connection says nothing about the undo.
         raise
-    except Busy:
+    except RowLockBusy:
         return "another saga has changed its rows"
     except (ToolRefused, DBAPIError) as error:
         reason = reason_of(error) if isinstance(error, DBAPIError) else str(error)
@@ -152,7 +162,7 @@ def _try_undo(tables: Tables, call: StepContext, changes: Sequence[Change]) -> s
     return None
 
 
-def _check_and_restore(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
+def _check_and_restore(tables: TableCatalog, call: StepContext, changes: Sequence[RowChange]) -> None:
     """Reverse a call's changes, unless another saga has written the same columns since."""
     check_last_writer(tables, call, changes)
     # ``restore`` ends by asking the dialect whether a trigger has written anything else since this point.
@@ -160,10 +170,10 @@ def _check_and_restore(tables: Tables, call: StepContext, changes: Sequence[Chan
     restore(tables, changes)
 
 
-def _cells_of(tables: Tables, changes: Sequence[Change]) -> Iterator[Cell]:
+def _changed_values_of(tables: TableCatalog, changes: Sequence[RowChange]) -> Iterator[ChangedValue]:
     """Yield each column that a call has changed, with its old, new and current value, for a preview."""
     # A call may have written one row several times.
-    changes_by_row: dict[str, list[Change]] = {}
+    changes_by_row: dict[str, list[RowChange]] = {}
     for change in changes:
         changes_by_row.setdefault(change.name, []).append(change)
 
@@ -184,15 +194,15 @@ def _cells_of(tables: Tables, changes: Sequence[Change]) -> Iterator[Cell]:
                 current=current.get(column),
             )
             if values.old != values.ours:
-                yield Cell.of("row", values)
+                yield ChangedValue.of("row", values)
 
 
-def find_by_key(tables: Tables, call: StepContext, result_model: type[ResultT]) -> Probed[ResultT]:
+def find_by_key(tables: TableCatalog, call: StepContext, result_model: type[ResultT]) -> ProbeResult[ResultT]:
     """Probe a call: look its key up in the journal. A call that was undone counts as not landed."""
     entry = _read_entry(tables.connection, call.step_key)
     if entry is None or not _is_in_effect(tables.connection, call, entry):
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, result_model.model_validate_json(entry["result"]))
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
+    return ProbeResult(ProbeAnswer.LANDED, result_model.model_validate_json(entry["result"]))
 
 
 def _is_in_effect(connection: Connection, call: StepContext, entry: RowMapping) -> bool:
@@ -203,8 +213,8 @@ def _is_in_effect(connection: Connection, call: StepContext, entry: RowMapping) 
     return _read_entry(connection, _undo_key(call)) is None
 
 
-def _changes_of(entry: RowMapping) -> list[Change]:
-    return _Images.model_validate_json(entry["images"]).changes
+def _changes_of(entry: RowMapping) -> list[RowChange]:
+    return _JournalImages.model_validate_json(entry["images"]).changes
 
 
 def _undo_key(call: StepContext) -> str:
@@ -216,8 +226,8 @@ def _read_entry(connection: Connection, key: str) -> RowMapping | None:
 
 
 def _add_entry(connection: Connection, key: str, direction: str, *, effective: bool) -> None:
-    """Add an entry whose key was free a moment ago. Raises ``Contention`` if another transaction has taken the key."""
+    """Add an entry whose key was free a moment ago. Raises ``TransactionContention`` if the key is now taken."""
     try:
         connection.execute(JOURNAL.insert().values(key=key, direction=direction, effective=effective))
     except IntegrityError as error:
-        raise Contention("the same call runs concurrently") from error
+        raise TransactionContention("the same call runs concurrently") from error

@@ -13,8 +13,8 @@ from sqlalchemy import Connection, event, select
 from sqlalchemy.orm import ColumnProperty, InstanceState, Session
 from sqlalchemy.orm.attributes import instance_state
 
-from countermand.tools.sql.bookkeeping import Contention
-from countermand.tools.sql.images import row_name
+from countermand.tools.sql.bookkeeping import TransactionContention
+from countermand.tools.sql.row_images import row_name
 
 _Comparable = int | float | Decimal | str | date | Enum | None
 """The types whose loaded values are compared. Others may have been mutated in place, or compare by identity."""
@@ -23,7 +23,7 @@ _Values = dict[ColumnProperty[object], object]
 
 
 def open_session(connection: Connection) -> Session:
-    """Open a session whose flush raises ``Contention`` if it would overwrite a change that it has not seen."""
+    """Open a session whose flush raises ``TransactionContention`` if it would overwrite a concurrent change."""
     # With a savepoint, the session's commit and rollback do not end the call's transaction.
     session = Session(connection, join_transaction_mode="create_savepoint", expire_on_commit=False)
     # For each object, the attributes that this session has already written.
@@ -61,17 +61,17 @@ def _values_to_be_overwritten(state: InstanceState[object], already_written: set
 
 
 def _lock_and_compare(session: Session, state: InstanceState[object], loaded: _Values) -> None:
-    """Lock an object's row, and raise ``Contention`` if the row no longer has the ``loaded`` values."""
+    """Lock an object's row, and raise ``TransactionContention`` if the row no longer has the ``loaded`` values."""
     mapper = state.mapper
     key = state.identity or ()
     columns = [attribute.columns[0] for attribute in loaded]
     has_key = [column == value for column, value in zip(mapper.primary_key, key, strict=True)]
     query = select(*columns).select_from(mapper.persist_selectable).where(*has_key)
-    # ``key_share`` takes the weaker lock, which does not block new references to the row; see ``Tables.images``.
+    # ``key_share`` takes the weaker lock, which does not block new references to the row; see ``TableCatalog.images``.
     current = session.execute(query.with_for_update(key_share=True)).first()
 
     if current is None or any(_differs(old, new) for old, new in zip(loaded.values(), current, strict=True)):
-        raise Contention(f"{row_name(mapper.class_.__name__, key)} has changed since rows.session loaded it")
+        raise TransactionContention(f"{row_name(mapper.class_.__name__, key)} has changed since rows.session loaded it")
 
 
 def _differs(old: object, new: object) -> bool:

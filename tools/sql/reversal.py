@@ -3,12 +3,12 @@
 Other programs use the same tables, and migrations change them. So each change is reversed in three stages. For a call
 that has changed a price from 9 to 7:
 
-1. *Compare.* The price must still be 7. If another program has set it to 8, the undo raises ``UndoConflict``.
-2. *Restore.* The price is set to 9. The columns that the call did not write are left alone.
-3. *Verify.* The row is read again, because a trigger or a rule may have altered or ignored the statement.
+1. Compare: the price must still be 7. If another program has set it to 8, the undo raises ``UndoConflict``.
+2. Restore: the price is set to 9. The columns that the call did not write are left alone.
+3. Verify: the row is read again, because a trigger or a rule may have altered or ignored the statement.
 
-A column that the tool has declared ``harmless`` is neither compared nor verified. A *counter* is a column to which the
-call has added an amount (``Change.counted``); the undo subtracts that amount instead of writing the old value.
+A column that the tool has declared ``harmless`` is neither compared nor verified. If the call added an amount to a
+counter (``RowChange.counted``), the undo subtracts that amount instead of writing the old value.
 
 After any failure the caller rolls the transaction back, so that a call's rows are restored together or not at all.
 """
@@ -20,16 +20,16 @@ from pydantic_core import to_jsonable_python
 from sqlalchemy import exists, select, type_coerce
 from sqlalchemy.exc import DBAPIError, OperationalError
 
-from countermand.saga.model.conflicts import Conflict, Difference
+from countermand.saga.model.conflicts import Conflict, FieldDifference
 from countermand.saga.model.errors import ToolRefused, UndoConflict
-from countermand.saga.model.wording import for_developer
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.tools.sql.bookkeeping import reason_of
 from countermand.tools.sql.capture import check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
-from countermand.tools.sql.images import (
-    AsStored,
-    Change,
-    Image,
+from countermand.tools.sql.row_images import (
+    RawColumnType,
+    RowChange,
+    RowImage,
     as_number,
     as_parameters,
     differing_columns,
@@ -37,10 +37,10 @@ from countermand.tools.sql.images import (
     only_columns,
     plus,
 )
-from countermand.tools.sql.tables import Definition, Tables
+from countermand.tools.sql.tables import TableCatalog, TableDefinition
 
 
-def restore(tables: Tables, changes: Sequence[Change]) -> None:
+def restore(tables: TableCatalog, changes: Sequence[RowChange]) -> None:
     """Reverse changes, the last one first.
 
     Raises:
@@ -63,7 +63,7 @@ def restore(tables: Tables, changes: Sequence[Change]) -> None:
     check_accounted(tables)
 
 
-def rehearse(tables: Tables, changes: Sequence[Change]) -> None:
+def rehearse(tables: TableCatalog, changes: Sequence[RowChange]) -> None:
     """Try the undo, and discard it: only the database knows what its triggers, rules and privileges allow.
 
     Raises:
@@ -82,16 +82,18 @@ def rehearse(tables: Tables, changes: Sequence[Change]) -> None:
         raise ToolRefused(f"the change to {written} could not be undone, so it was not made: {reason}") from error
 
 
-def difference_of(name: str, *, old: object, ours: object, current: object) -> Difference:
+def difference_of(name: str, *, old: object, ours: object, current: object) -> FieldDifference:
     """Describe a column for an operator: its value before the call, after the call, and now."""
-    return Difference(name=name, old=_as_json(old), ours=_as_json(ours), current=_as_json(current))
+    return FieldDifference(name=name, old=_as_json(old), ours=_as_json(ours), current=_as_json(current))
 
 
 def _as_json(value: object) -> JsonValue:
     return to_jsonable_python(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings")
 
 
-def _undo_insert(tables: Tables, definition: Definition, change: Change, changes_of_call: Sequence[Change]) -> None:
+def _undo_insert(
+    tables: TableCatalog, definition: TableDefinition, change: RowChange, changes_of_call: Sequence[RowChange]
+) -> None:
     """Delete a row that the call has inserted, unless another program has changed the row or refers to it."""
     _require_unchanged(tables, change, tables.image(definition, change.key, deleting=True))
 
@@ -110,7 +112,7 @@ def _undo_insert(tables: Tables, definition: Definition, change: Change, changes
         raise ToolRefused(f"a trigger or rule keeps {change.name} from being deleted")
 
 
-def _undo_delete(tables: Tables, definition: Definition, change: Change) -> None:
+def _undo_delete(tables: TableCatalog, definition: TableDefinition, change: RowChange) -> None:
     """Insert a deleted row again. A migration may have added or dropped columns while the row was gone."""
     if tables.image(definition, change.key) is not None:
         raise UndoConflict(f"{change.name} was inserted again since")
@@ -128,7 +130,7 @@ def _undo_delete(tables: Tables, definition: Definition, change: Change) -> None
         _check_backfill(tables, definition, change, added_columns)
 
 
-def _undo_update(tables: Tables, definition: Definition, change: Change) -> None:
+def _undo_update(tables: TableCatalog, definition: TableDefinition, change: RowChange) -> None:
     """Write back the columns that the call has updated, unless another program has changed one of them since."""
     _check_columns_exist(definition, only_columns(change.old_values, change.written))
     current = _require_unchanged(tables, change, tables.image(definition, change.key))
@@ -153,7 +155,7 @@ def _undo_update(tables: Tables, definition: Definition, change: Change) -> None
         _verify_restored(tables, cascaded, only_columns(cascaded.old_values, cascaded.written))
 
 
-def _values_to_restore(change: Change, current: Image) -> Image:
+def _values_to_restore(change: RowChange, current: RowImage) -> RowImage:
     """Return the values that the written columns of an updated row must have after the undo."""
     values = only_columns(change.old_values, change.written)
     # The row has passed ``_require_unchanged``, so a column that has changed since is a counter or is harmless.
@@ -168,7 +170,7 @@ def _values_to_restore(change: Change, current: Image) -> Image:
     return values
 
 
-def _require_unchanged(tables: Tables, change: Change, current: Image | None) -> Image:
+def _require_unchanged(tables: TableCatalog, change: RowChange, current: RowImage | None) -> RowImage:
     """Return the ``current`` row if the written columns still have the call's values; else raise ``UndoConflict``."""
     if current is None:
         raise UndoConflict(f"{change.name} was deleted since")
@@ -190,7 +192,7 @@ def _require_unchanged(tables: Tables, change: Change, current: Image | None) ->
     raise UndoConflict(f"{change.name} was changed since by another program or a trigger ({conflict.names})", conflict)
 
 
-def _verify_restored(tables: Tables, change: Change, expected: Image) -> None:
+def _verify_restored(tables: TableCatalog, change: RowChange, expected: RowImage) -> None:
     """Account for the write that has just restored a row, and check that no trigger or rule has interfered with it."""
     tables.dialect.accounted[change.table] += 1
     restored = tables.image(tables.get(change.table), change.key)
@@ -208,7 +210,9 @@ def _verify_restored(tables: Tables, change: Change, expected: Image) -> None:
         raise ToolRefused(for_developer(reason, f"if it may differ after an undo, declare harmless={wrong}"))
 
 
-def _check_referrers(tables: Tables, foreign_key: ForeignKey, change: Change, *, allowed: Iterable[Change]) -> None:
+def _check_referrers(
+    tables: TableCatalog, foreign_key: ForeignKey, change: RowChange, *, allowed: Iterable[RowChange]
+) -> None:
     """Raise ``UndoConflict`` if any row other than those of the ``allowed`` changes refers to the changed row."""
     allowed_keys = [other.key for other in allowed if other.table == foreign_key.child]
     key_columns = tables.get(foreign_key.child).key
@@ -217,13 +221,13 @@ def _check_referrers(tables: Tables, foreign_key: ForeignKey, change: Change, *,
             raise UndoConflict(f"rows of {foreign_key.child} now refer to {change.name}")
 
 
-def _check_columns_exist(definition: Definition, image: Image) -> None:
+def _check_columns_exist(definition: TableDefinition, image: RowImage) -> None:
     """Refuse the undo if the table no longer has a column whose value is to be written back."""
     if missing := image.keys() - definition.stored:
         raise ToolRefused(f"a migration has dropped or renamed {definition.name}.{min(missing)}")
 
 
-def _check_kinds(tables: Tables, definition: Definition, change: Change) -> None:
+def _check_kinds(tables: TableCatalog, definition: TableDefinition, change: RowChange) -> None:
     """Refuse the undo if a migration changed a written column's type: the journal's values were not converted.
 
     After a migration from whole cents to decimal euros, the journal's 500 would be restored as 500 euros.
@@ -239,7 +243,9 @@ def _check_kinds(tables: Tables, definition: Definition, change: Change) -> None
             )
 
 
-def _check_backfill(tables: Tables, definition: Definition, change: Change, added_columns: Sequence[str]) -> None:
+def _check_backfill(
+    tables: TableCatalog, definition: TableDefinition, change: RowChange, added_columns: Sequence[str]
+) -> None:
     """Refuse to restore a row with a new column's default, unless all other rows have that default too.
 
     If a migration has added ``credit`` and filled it in for every customer, a customer who was deleted at that time
@@ -248,7 +254,7 @@ def _check_backfill(tables: Tables, definition: Definition, change: Change, adde
     restored = tables.image(definition, change.key) or {}
     defaults = tables.without_harmless(change.table, only_columns(restored, added_columns))
     for name, default in as_parameters(defaults).items():
-        stored = type_coerce(tables.dialect.exact(definition.table.c[name]), AsStored())
+        stored = type_coerce(tables.dialect.exact(definition.table.c[name]), RawColumnType())
         has_other_values = tables.connection.scalar(select(exists().where(stored.is_distinct_from(default))))
         if has_other_values:
             column = f"{change.table}.{name}"

@@ -8,8 +8,8 @@ from sqlalchemy import ColumnElement, Select, Table, and_, select
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.capture import COUNTS
-from countermand.tools.sql.images import as_number, as_parameters, plus, row_name, to_image_value
-from countermand.tools.sql.tables import RowId, Tables
+from countermand.tools.sql.row_images import as_number, as_parameters, plus, row_name, to_image_value
+from countermand.tools.sql.tables import RowId, TableCatalog
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
@@ -38,7 +38,7 @@ class Rows:
         key: The call's idempotency key; unique, so it can identify a new row. Empty in a read.
     """
 
-    def __init__(self, tables: Tables, key: str = "") -> None:
+    def __init__(self, tables: TableCatalog, key: str = "") -> None:
         self.connection = tables.connection
         self.key = key
         self._tables = tables
@@ -138,7 +138,7 @@ class Rows:
 
             totals = {name: plus(before[name], as_number(amount)) for name, amount in amounts.items()}
             update = known.update().where(where).values(as_parameters(totals))
-            # The option tells ``Capture`` that this update is an addition.
+            # The option tells ``ChangeCapture`` that this update is an addition.
             options: dict[str, Any] = {COUNTS: tuple(amounts)}
             self.connection.execute(update.execution_options(**options))
         return self.get(table, *key)
@@ -186,7 +186,7 @@ class Rows:
         if is_read_only:
             return self.select(query)
 
-        # ``key_share`` takes the weaker lock, which does not block new references to the rows; see ``Tables.images``.
+        # ``key_share`` takes the weaker lock, which allows new references to the rows; see ``TableCatalog.images``.
         rows = self.select(query.with_for_update(key_share=True))
         # If the tool refuses the call because of these rows, ``check_refusal`` looks for open sagas that changed them.
         key_columns = table.primary_key.columns.keys()

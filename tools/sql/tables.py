@@ -36,12 +36,12 @@ from sqlalchemy.exc import SAWarning
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.masking import without_password
-from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion
-from countermand.tools.sql.images import AsStored, Image, matches, only_columns, to_image_value
+from countermand.tools.sql.dialects.base import ForeignKey, IgnoredChangePatterns, SqlDialect, TableMetadata
+from countermand.tools.sql.row_images import RawColumnType, RowImage, matches, only_columns, to_image_value
 
 
 @dataclass(frozen=True)
-class Definition:
+class TableDefinition:
     """A table's definition at one version of its schema.
 
     Attributes:
@@ -50,7 +50,7 @@ class Definition:
         unique_indexes: The table's ``CREATE UNIQUE INDEX`` statements.
     """
 
-    version: TableVersion
+    version: TableMetadata
     table: Table
     parents: tuple[ForeignKey, ...]
     children: tuple[ForeignKey, ...]
@@ -85,7 +85,7 @@ class Definition:
         constraints = [constraint for constraint in self.table.constraints if isinstance(constraint, UniqueConstraint)]
         indexes = [index for index in self.table.indexes if index.unique and index.columns]
         declared = {tuple(unique.columns.keys()) for unique in (*constraints, *indexes)}
-        # The columns to which a foreign key refers are unique too, and its references mark their values.
+        # The columns to which a foreign key refers are unique too, and its references lock their values.
         referred = {foreign_key.referred for foreign_key in self.children}
         conditions_by_group = {columns: set[str]() for columns in declared | referred}
 
@@ -94,7 +94,7 @@ class Definition:
             after_table_name = statement.partition("(")[2]
             indexed, *conditions = re.split(r"(?i)\b(?:WHERE|INCLUDE)\b", after_table_name)
             columns = self._columns_named_in(indexed)
-            # The primary key needs no entry, because the row's own mark covers it.
+            # The primary key needs no entry, because the row's own lock covers it.
             if not columns or set(columns) == set(self.key):
                 continue
             in_conditions = conditions_by_group.setdefault(columns, set())
@@ -112,10 +112,10 @@ class RowId:
     """Identifies a row by the name of its table and its primary key."""
 
     table: str
-    key: Image
+    key: RowImage
 
 
-class Tables:
+class TableCatalog:
     """The tables that one transaction uses.
 
     Args:
@@ -125,19 +125,19 @@ class Tables:
 
     Attributes:
         locked: The rows that the transaction has locked. If the call is refused, ``check_refusal`` looks for other
-            sagas' marks on them.
+            sagas' locks on them.
     """
 
-    def __init__(self, dialect: Dialect, cache: dict[str, Definition], harmless: Harmless) -> None:
+    def __init__(self, dialect: SqlDialect, cache: dict[str, TableDefinition], harmless: IgnoredChangePatterns) -> None:
         self.dialect = dialect
         self.connection = dialect.connection
         self.harmless = harmless
         self.locked: list[RowId] = []
         self._cache = cache
-        # No migration can change these until the transaction ends; see ``Dialect.identify``.
-        self._current: dict[str, Definition] = {}
+        # No migration can change these until the transaction ends; see ``SqlDialect.identify``.
+        self._current: dict[str, TableDefinition] = {}
 
-    def get(self, name: str) -> Definition:
+    def get(self, name: str) -> TableDefinition:
         """Return a table by name, or by ``schema.name``. Raises ``ToolRefused`` if the table does not exist."""
         if name in self._current:
             return self._current[name]
@@ -153,7 +153,7 @@ class Tables:
         self._current[name] = definition
         return definition
 
-    def writable(self, name: str) -> Definition:
+    def writable(self, name: str) -> TableDefinition:
         """A table whose changes can be undone. Raises ``ToolRefused`` for any other."""
         definition = self.get(name)
         if not definition.key:
@@ -162,7 +162,7 @@ class Tables:
             raise ToolRefused(f"a change to {name} could not be undone: {definition.version.unwritable}")
         return definition
 
-    def without_harmless(self, table: str, image: Image) -> Image:
+    def without_harmless(self, table: str, image: RowImage) -> RowImage:
         """Return an image without the columns that the tool has declared ``harmless``, which an undo ignores."""
         return only_columns(image, self.significant(table, image))
 
@@ -170,20 +170,20 @@ class Tables:
         """Return the columns that the tool has not declared ``harmless``, each once."""
         return [name for name in dict.fromkeys(columns) if f"{table}.{name}" not in self.harmless]
 
-    def image(self, definition: Definition, key: Image, *, deleting: bool = False) -> Image | None:
+    def image(self, definition: TableDefinition, key: RowImage, *, deleting: bool = False) -> RowImage | None:
         """Lock and read a row; None if it does not exist."""
         images = self.images(definition, definition.table, matches(definition.table, key), deleting=deleting)
         return images[0] if images else None
 
     def images(
         self,
-        definition: Definition,
+        definition: TableDefinition,
         source: FromClause,
         where: ColumnElement[bool],
         parameters: Mapping[str, object] | None = None,
         *,
         deleting: bool = False,
-    ) -> list[Image]:
+    ) -> list[RowImage]:
         """Lock the rows that meet a condition, and return their images.
 
         Args:
@@ -201,7 +201,7 @@ class Tables:
         self.locked += [RowId(definition.name, only_columns(image, definition.key)) for image in images]
         return images
 
-    def referrers(self, foreign_key: ForeignKey, parent_key: Image) -> list[Image]:
+    def referrers(self, foreign_key: ForeignKey, parent_key: RowImage) -> list[RowImage]:
         """Return the rows that refer, by ``foreign_key``, to the row with the primary key ``parent_key``."""
         child = self.get(foreign_key.child)
         # The alias is for a table that refers to itself.
@@ -213,23 +213,26 @@ class Tables:
         query = self._select_images(child, child.table).where(matches(parent, parent_key), *joined)
         return self._read_images(child, query)
 
-    def _select_images(self, definition: Definition, source: FromClause) -> Select[*tuple[Any, ...]]:
+    def _select_images(self, definition: TableDefinition, source: FromClause) -> Select[*tuple[Any, ...]]:
         """Build a ``SELECT`` of all stored columns, in a form that can be written back without loss."""
         known: dict[str, ColumnElement[object]] = {column.name: column for column in source.columns}
         # An ORM model may map only some of the columns, but an image needs the others too.
-        columns = [known[name] if name in known else column(name, AsStored()) for name in definition.stored]
-        return select(*(type_coerce(self.dialect.exact(column), AsStored()) for column in columns))
+        columns = [known[name] if name in known else column(name, RawColumnType()) for name in definition.stored]
+        return select(*(type_coerce(self.dialect.exact(column), RawColumnType()) for column in columns))
 
     def _read_images(
-        self, definition: Definition, query: Select[*tuple[Any, ...]], parameters: Mapping[str, object] | None = None
-    ) -> list[Image]:
-        images: list[Image] = []
+        self,
+        definition: TableDefinition,
+        query: Select[*tuple[Any, ...]],
+        parameters: Mapping[str, object] | None = None,
+    ) -> list[RowImage]:
+        images: list[RowImage] = []
         for row in self.connection.execute(query, parameters):
             values = [to_image_value(value) for value in row]
             images.append(dict(zip(definition.stored, values, strict=True)))
         return images
 
-    def _reflect(self, version: TableVersion) -> Definition:
+    def _reflect(self, version: TableMetadata) -> TableDefinition:
         """Read a table's definition from the database's catalog."""
         metadata = MetaData()
         event.listen(metadata, "column_reflect", _adjust_column_type)
@@ -239,7 +242,7 @@ class Tables:
             table = Table(name, metadata, schema=schema or None, autoload_with=self.connection, resolve_fks=False)
 
         foreign_keys = self.dialect.foreign_keys(version.name)
-        return Definition(
+        return TableDefinition(
             version,
             table,
             parents=tuple(key for key in foreign_keys if key.child == version.name),
@@ -270,4 +273,4 @@ def _adjust_column_type(inspector: Inspector, _table: Table, column: ReflectedCo
         column_type.none_as_null = True
     elif inspector.dialect.name == "sqlite" and isinstance(column_type, Numeric | Date | DateTime | Time):
         # SQLite has no such types: a column holds whatever text or number was written.
-        column["type"] = AsStored()
+        column["type"] = RawColumnType()

@@ -34,37 +34,37 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga, SagaOptions
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.idempotency.requests import IdempotentRequest
 from countermand.saga.model.ids import RECOVER
-from countermand.saga.model.options import Guarantees
+from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
-from countermand.saga.planned import execute_plan
-from countermand.saga.recovery.recover import recover
-from countermand.saga.requests import Request
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.testing import ScriptedModel
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 
 QUEUE = "countermand"
 
 
-class Step(Frozen):
+class Step(FrozenModel):
     """The step to make."""
 
     step: str
     order: str
 
 
-async def undo_step(_call: StepContext, args: Step, _result: Step | None) -> Undone:
+async def undo_step(_call: StepContext, args: Step, _result: Step | None) -> UndoResult:
     """Undo the call."""
     await asyncio.to_thread(providers.undo, args.step, args.order)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
-async def find_step(_call: StepContext, args: Step) -> Probed[Step]:
+async def find_step(_call: StepContext, args: Step) -> ProbeResult[Step]:
     """Ask whether the call landed."""
     answer = ProbeAnswer(await asyncio.to_thread(providers.probe, args.step, args.order))
-    return Probed(answer, args if answer is ProbeAnswer.LANDED else None)
+    return ProbeResult(answer, args if answer is ProbeAnswer.LANDED else None)
 
 
 @compensable(
@@ -132,7 +132,9 @@ class CountermandDesk:
         await self._saga_of(order).terminate()
 
     def _saga_of(self, order: str) -> WorkflowHandle[PlannedSaga, SagaReport]:
-        return self._client.get_workflow_handle_for(PlannedSaga.run, f"{Request(order, QUEUE, Principal(), '').name}1")
+        return self._client.get_workflow_handle_for(
+            PlannedSaga.run, f"{IdempotentRequest(order, QUEUE, Principal(), '').name}1"
+        )
 
 
 @asynccontextmanager

@@ -8,16 +8,16 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from rich.table import Table
 
-from countermand.agents.calls.graph_tools import tools_in
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.langgraph.graph_tools import tools_in
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.wrap import wrapping_of
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
+from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.model_budgets import Budget, ModelBudgets
 from countermand.saga.model.policy import Limit, Limits, Policy
-from countermand.saga.model.tool import ToolSpec, guarantee_of
+from countermand.saga.model.tool_spec import ToolSpec, guarantee_of
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.usage import Budget, ModelBudgets
-from countermand.saga.model.wording import counted
 from countermand.saga.policy.ownership import unchecked_ids
 
 agents = App(name="agents")
@@ -73,7 +73,7 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     return COMMITTED
 
 
-def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
+def _tools_by_agent(graph: AnyGraph, name: str | None = None) -> _ToolNames:
     """Find the agents in a graph, with the names of their tools.
 
     An agent is a graph that has a tool node: the graph itself, or a subgraph, which is named after its node (``name``).
@@ -83,7 +83,7 @@ def _tools_by_agent(graph: Graph, name: str | None = None) -> _ToolNames:
         if isinstance(node.bound, ToolNode):
             found.setdefault(name or graph.get_name(), []).extend(node.bound.tools_by_name)
         elif isinstance(node.bound, Pregel):
-            found |= _tools_by_agent(cast("Graph", node.bound), node_name)
+            found |= _tools_by_agent(cast("AnyGraph", node.bound), node_name)
     return found
 
 

@@ -9,13 +9,13 @@ from cyclopts import App, Parameter
 from rich.table import Table
 from temporalio.client import Client
 
-from countermand.agents.swarm.state import MAX_CONCURRENCY, MAX_WAITING
+from countermand.agents.batch.state import MAX_CONCURRENCY, MAX_WAITING
 from countermand.cli.options.sagas import By, checked_id, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.runtime.client import load_approver
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.model.wording import counted
 from countermand.saga.policy.approvals import (
     ApprovalStatus,
     NotApprovable,

@@ -1,8 +1,8 @@
 """``countermand audit``: verify, show and export the audit log; manage its salts and keys.
 
-A saga's *entries* are listed in a signed *receipt*, and each receipt is a numbered *leaf* of the log's Merkle tree. A
-*head* is the tree's signed root and size. Workers also publish each head to a file outside the database, which reveals
-a log that was cut short. Entries have only digests of arguments and results, made with the saga's secret *salt*.
+A signed receipt lists a saga's audit entries, and is a leaf of the log's Merkle tree. Workers also publish each signed
+tree head to a file outside the database, which reveals a truncated log. Entries store arguments and results only as
+salted digests.
 """
 
 import sys
@@ -14,27 +14,27 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 from pydantic import JsonValue
 
-from countermand.agents.chat.ending import Ending, ending_of
+from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
 from countermand.cli.options.sagas import SagaId, reading_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, stdout
-from countermand.runtime.audit_log import log_location, salts_location
+from countermand.runtime.databases import log_location, salts_location
 from countermand.runtime.embedded.endpoints import supervisor_pid
-from countermand.saga.audit.checks import Verification, read_leaf
 from countermand.saga.audit.database import read_log
-from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
+from countermand.saga.audit.entries import AuditEntry, CloseEntry, DecisionEntry, OutcomeEntry, StepEntry, UndoEntry
 from countermand.saga.audit.export import export as export_log
 from countermand.saga.audit.export import export_ocsf
 from countermand.saga.audit.export import prove as prove_saga
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, read_keyring
 from countermand.saga.audit.keys import trust as trust_key
-from countermand.saga.audit.log import HEADS_FILE, Salts, read_heads
+from countermand.saga.audit.log import HEADS_FILE, SaltStore, read_heads
+from countermand.saga.audit.receipt_checks import VerificationReport, read_leaf
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
 from countermand.saga.model.errors import AuditError, TemporalUnreachable
-from countermand.saga.model.reports import Compensation, SagaState
-from countermand.saga.model.types import Effect, JsonObject, Outcome
-from countermand.saga.recovery.sagas import final_states
+from countermand.saga.model.reports import CompensationStatus, SagaState
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
+from countermand.saga.recovery.saga_reader import final_states
 from countermand.settings import Settings, database_location
 
 audit = App(name="audit")
@@ -95,13 +95,13 @@ def show(saga: SagaId, /, *, log: LogLocation = None, as_json: Json = False) -> 
         if as_json:
             shown: list[JsonValue] = [entry.model_dump(mode="json") for entry in entries]
             fields: JsonObject = {"leaf": leaf.number, "receipt": receipt.model_dump(mode="json"), "entries": shown}
-            print_json({**fields, "ending": _ending(entries)})
+            print_json({**fields, "ending": _outcome(entries)})
         else:
             stdout().print(f"Receipt {receipt.n}, leaf {leaf.number}, {receipt.time:%Y-%m-%d %H:%M:%S}, {receipt.key}")
             for entry in entries:
                 stdout().print(_format_entry(entry), soft_wrap=True)
-            if ending := _ending(entries):
-                stdout().print(f"outcome: {ending}")
+            if outcome := _outcome(entries):
+                stdout().print(f"outcome: {outcome}")
     return 0
 
 
@@ -151,8 +151,8 @@ def forget(
 
     Example: countermand audit forget chat-1a2b3c4d/t1
     """
-    place = _checked("--salts", salts) if salts else salts_location(Settings())
-    with closing(Salts(place, create=False)) as store:
+    location = _checked("--salts", salts) if salts else salts_location(Settings())
+    with closing(SaltStore(location, create=False)) as store:
         if not store.forget(saga):
             raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
     if as_json:
@@ -193,7 +193,7 @@ def trust(
 
 def check(
     log: str | None, *, heads: Path | None, keys: Path | None, temporal: Iterable[tuple[str, SagaState]] = ()
-) -> Verification:
+) -> VerificationReport:
     """Verify a log, and compare it with the closed sagas that Temporal knows.
 
     Without ``log``, this checks the workers' log, by default against the heads that they publish in the state folder.
@@ -229,25 +229,25 @@ async def _known_to_temporal() -> list[tuple[str, SagaState]]:
         raise TemporalUnreachable(f"{error}; or verify only the log, with --no-against-temporal") from error
 
 
-def _log(place: str | None) -> str | Path:
-    return _checked("--log", place) if place else log_location(Settings())
+def _log(location: str | None) -> str | Path:
+    return _checked("--log", location) if location else log_location(Settings())
 
 
-def _checked(option: str, place: str) -> str:
+def _checked(option: str, location: str) -> str:
     try:
-        return database_location(place)
+        return database_location(location)
     except ValueError as error:
         raise CommandError(f"{option}: {error}", USAGE) from None
 
 
-def _print_verification(checked: Verification, *, as_json: bool) -> None:
+def _print_verification(checked: VerificationReport, *, as_json: bool) -> None:
     if as_json:
         findings: list[JsonValue] = [
             {**finding.model_dump(mode="json", exclude_none=True), "place": finding.place}
             for finding in checked.findings
         ]
-        answer: JsonObject = checked.model_dump(mode="json", exclude={"closed", "findings"})
-        print_json({"ok": checked.ok, **answer, "findings": findings})
+        summary: JsonObject = checked.model_dump(mode="json", exclude={"closed", "findings"})
+        print_json({"ok": checked.ok, **summary, "findings": findings})
         return
     console = stdout()
     for finding in checked.findings:
@@ -260,8 +260,8 @@ def _print_verification(checked: Verification, *, as_json: bool) -> None:
     console.print(f"{verdict}: {checked.receipts} receipts, root {checked.root}", soft_wrap=True)
 
 
-def _ending(entries: Iterable[Entry]) -> Ending | None:
-    """A saga's ending, derived from all its entries; None if they do not include its close."""
+def _outcome(entries: Iterable[AuditEntry]) -> TurnOutcome | None:
+    """A saga's outcome, derived from all its entries; None if they do not include its close."""
     writes: set[int] = set()
     in_effect: set[int] = set()
     has_agent = False
@@ -269,24 +269,24 @@ def _ending(entries: Iterable[Entry]) -> Ending | None:
         match entry:
             case DecisionEntry():
                 has_agent = True
-            case StepEntry() if entry.effect is not Effect.READ:
+            case StepEntry() if entry.effect is not EffectKind.READ:
                 writes.add(entry.step_no)
-            case OutcomeEntry() if entry.outcome is not Outcome.REFUSED and not entry.repeated:
+            case OutcomeEntry() if entry.outcome is not CallOutcome.REFUSED and not entry.repeated:
                 # A call with an unknown outcome counts too. A repeated one was not made: it got an earlier result.
                 in_effect.add(entry.step_no)
-            case UndoEntry() if entry.compensation in {Compensation.DONE, Compensation.NOOP}:
+            case UndoEntry() if entry.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
                 in_effect.discard(entry.step_no)
             case CloseEntry():
-                # The ending "no effect" exists only for a turn, which we recognize by an agent's decision. Any other
+                # The outcome "no effect" exists only for a turn, which we recognize by an agent's decision. Any other
                 # saga, such as a plan, is called committed even if it has changed nothing.
                 no_write_remains = writes.isdisjoint(in_effect)
-                return ending_of(entry.state, no_effect=has_agent and no_write_remains)
+                return turn_outcome_of(entry.state, no_effect=has_agent and no_write_remains)
             case _:
                 pass
     return None
 
 
-def _format_entry(entry: Entry) -> str:
+def _format_entry(entry: AuditEntry) -> str:
     fields = entry.model_dump(mode="json", exclude={"seq", "time", "actor", "kind"}, exclude_none=True)
     details = " ".join(f"{name}={value}" for name, value in fields.items())
     return f"{entry.seq:3} {entry.time:%H:%M:%S} {entry.actor} {entry.kind} {details}"

@@ -8,21 +8,21 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 
 from countermand.agents.chat.store import ConversationStore
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import UsersFile, listen_on, load_access_control, serve_http, url_of
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.client import connect
+from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import use_servers
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.users import Role, User
-from countermand.servers.sessions import TOOL_RULES, TemporalSessions
+from countermand.servers.access.users import AuthenticatedUser, UserRole
+from countermand.servers.mcp_sessions import TOOL_RULES, TemporalSessionReader
 from countermand.settings import Settings
 
 LOOPBACK = "127.0.0.1"
@@ -60,11 +60,11 @@ async def serve(
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         cipher = load_cipher(settings.state_folder)
-        redis = await stack.enter_async_context(Connection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
+        redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
         checkpoints = stack.enter_context(closing(open_checkpoints(settings)))
         client = await connect(endpoints, settings=settings)
-        sessions = TemporalSessions(client, ConversationStore(checkpoints), tenant=own_tenant)
-        server = create_server(sessions, ContextCache(redis), Feed(redis))
+        sessions = TemporalSessionReader(client, ConversationStore(checkpoints), tenant=own_tenant)
+        server = create_server(sessions, ContextCache(redis), SessionFeed(redis))
 
         if access is None:
             # The transport is stdio. A signal exits at once, because the thread that reads standard input can't be
@@ -88,7 +88,7 @@ async def serve(
 
 def _access_control(settings: Settings, users: Path | None, token_env: str, tenant: str) -> AccessControl:
     """The server's users; the token in ``token_env`` is an operator's. Raises ``CommandError`` if there are none."""
-    operator = User(name="mcp", tenant=tenant, role=Role.OPERATOR)
+    operator = AuthenticatedUser(name="mcp", tenant=tenant, role=UserRole.OPERATOR)
     access = load_access_control(settings, users, {os.environ.get(token_env, ""): operator})
     if not access.users and access.provider is None:
         raise CommandError(

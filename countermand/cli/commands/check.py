@@ -9,7 +9,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.chat.graph_state import context_for
+from countermand.agents.chat.serving.graph_state import context_for
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application, default_graph
 from countermand.cli.options.sagas import checked_id, configured_tools, imported_function, local_user
@@ -26,9 +26,9 @@ from countermand.cli.terminal.console import (
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.types import Principal
 from countermand.settings import Settings
-from countermand.testing.checking import CheckFailed, Trial, acheck
-from countermand.testing.faults import Fault
-from countermand.testing.playing import ready_to_play
+from countermand.testing.fault_check import CheckFailed, FaultTrial, acheck
+from countermand.testing.fault_injection import InjectedFault
+from countermand.testing.harness import prepare_graph
 
 _WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
 
@@ -54,7 +54,7 @@ async def check(
     edit: Annotated[
         str | None, Parameter(help="MODULE:FUNCTION that changes what the conversation has touched, as a person would.")
     ] = None,
-    fault: Annotated[list[Fault] | None, Parameter(help="Inject only this fault; can be repeated.")] = None,
+    fault: Annotated[list[InjectedFault] | None, Parameter(help="Inject only this fault; can be repeated.")] = None,
     user: Annotated[str | None, Parameter(help="The user_id of the graph's context. Default: your account.")] = None,
     yes: Annotated[bool, Parameter(name=["--yes", "-y"], help="Don't ask before the tools run.")] = False,
     json_output: Json = False,
@@ -79,7 +79,7 @@ async def check(
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
         # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
-        run = partial(acheck, ready_to_play(loaded, sagas, served=bool(message)), *turns, context=context)
+        run = partial(acheck, prepare_graph(loaded, sagas, served=bool(message)), *turns, context=context)
 
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
@@ -90,7 +90,9 @@ async def check(
     if not yes:
         await asyncio.to_thread(_confirm)
     try:
-        report = await run(state=read_state, stage=prepare, edit=persons_edit, faults=fault or [*Fault], progress=_show)
+        report = await run(
+            state=read_state, stage=prepare, edit=persons_edit, faults=fault or [*InjectedFault], progress=_show
+        )
     except CheckFailed as failed:
         # A test fails by this error. The command shows its report, and fails by the exit code.
         report = failed.report
@@ -121,5 +123,5 @@ def _confirm() -> None:
         raise CommandError("nothing was run", USAGE)
 
 
-def _show(trial: Trial) -> None:
+def _show(trial: FaultTrial) -> None:
     print_progress(f"{trial.step}, {trial.fault}: {'gap' if trial.fix else 'ok'}")

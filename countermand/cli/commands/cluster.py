@@ -14,8 +14,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
-from countermand.agents.swarm.client import queue_of_swarms
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.agents.batch.client import queue_of_batches
+from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, configured_application, default_graph
 from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
 from countermand.cli.terminal.console import (
@@ -31,27 +31,27 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.payloads.encryption import EncryptionError, load_cipher
-from countermand.runtime import deployment, erasure, key_rotation
-from countermand.runtime.audit_log import open_audit_log, open_checkpoints, salts_location
+from countermand.runtime import erasure, key_rotation, worker_versioning
 from countermand.runtime.client import connect
-from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
-from countermand.runtime.doctor.facts import Release, collect
+from countermand.runtime.databases import open_audit_log, open_checkpoints, salts_location
+from countermand.runtime.doctor.checks import DoctorFinding, DoctorStatus, diagnose, from_message
+from countermand.runtime.doctor.facts import LocalReleaseFacts, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.servers import temporal_alone
 from countermand.saga.audit.entries import RestoreEntry
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
-from countermand.saga.audit.log import Salts
+from countermand.saga.audit.log import SaltStore
 from countermand.saga.audit.watermarks import RESTORES
-from countermand.saga.model.accounts import has_issuer
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, SagaOptions
-from countermand.saga.model.wording import counted
+from countermand.saga.model.types import EffectKind, FrozenModel, SagaOptions
+from countermand.saga.model.user_accounts import has_issuer
+from countermand.saga.recovery.backup_restore import append_lost, check_no_workers, hold_everything
 from countermand.saga.recovery.janitor import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
-from countermand.saga.recovery.restore import append_lost, check_no_workers, hold_everything
 from countermand.saga.recovery.stuck import stranded_steps
-from countermand.servers.access.users import Role, User, account_of, is_id, tenant_of, token_hash
+from countermand.servers.access.users import AuthenticatedUser, UserRole, account_of, is_id, tenant_of, token_hash
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.builtin.toolset import BUILTIN
 
@@ -67,13 +67,13 @@ admin.command(
     """,
 )
 
-_STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
+_STYLES = {DoctorStatus.OK: "green", DoctorStatus.WARNING: "yellow", DoctorStatus.ERROR: "red"}
 
 
 # ``countermand admin setup``: one-time preparation of a Temporal namespace.
 
 
-class SetupResult(Frozen):
+class SetupResult(FrozenModel):
     """The namespace after setup; ``registered`` is false if the search attributes already existed."""
 
     namespace: str
@@ -192,14 +192,14 @@ async def activate(
 
     Example: countermand upgrade activate 2026-03-01
     """
-    workers = _Workers.of(application)
+    workers = _TargetWorkers.of(application)
     build_id = workers.choose_build(build_id)
     async with workers.connect() as client:
         # In Kubernetes, each worker's pod runs this command when it starts. So the check is skipped for the build that
         # is already current: otherwise one stranded step would keep all its pods from restarting.
-        if not force and await deployment.current_build(client, workers.task_queue) != build_id:
+        if not force and await worker_versioning.current_build(client, workers.task_queue) != build_id:
             await workers.refuse_if_stranded(client)
-        await deployment.activate(client, workers.task_queue, build_id, wait=timedelta(seconds=wait))
+        await worker_versioning.activate(client, workers.task_queue, build_id, wait=timedelta(seconds=wait))
     if json_output:
         print_json({"current": build_id, "task_queue": workers.task_queue})
     else:
@@ -217,12 +217,12 @@ async def drain(
 
     Example: countermand upgrade drain 2026-02-01
     """
-    workers = _Workers.of(application)
+    workers = _TargetWorkers.of(application)
     build_id = workers.choose_build(build_id)
     async with workers.connect() as client:
         print_progress(f"Waiting for the sagas of build {build_id} …")
-        await deployment.wait_until_drained(client, workers.task_queue, build_id)
-        current = await deployment.current_build(client, workers.task_queue)
+        await worker_versioning.wait_until_drained(client, workers.task_queue, build_id)
+        current = await worker_versioning.current_build(client, workers.task_queue)
     if json_output:
         print_json({"build": build_id, "current": current, "task_queue": workers.task_queue})
     elif build_id == current:
@@ -240,9 +240,9 @@ async def adopt(application: ApplicationChoice = None, /, *, json_output: Json =
 
     Example: countermand upgrade adopt
     """
-    workers = _Workers.of(application)
+    workers = _TargetWorkers.of(application)
     async with workers.connect() as client:
-        moved = await deployment.adopt(client, workers.task_queue)
+        moved = await worker_versioning.adopt(client, workers.task_queue)
     if json_output:
         print_json({"moved": [*moved], "task_queue": workers.task_queue})
     else:
@@ -251,7 +251,7 @@ async def adopt(application: ApplicationChoice = None, /, *, json_output: Json =
 
 
 @dataclass(frozen=True)
-class _Workers:
+class _TargetWorkers:
     """The workers that a command is about. ``tools`` is None if they serve those of the settings."""
 
     settings: Settings
@@ -259,7 +259,7 @@ class _Workers:
     tools: Toolset | None = None
 
     @classmethod
-    def of(cls, application: str | None) -> "_Workers":
+    def of(cls, application: str | None) -> "_TargetWorkers":
         """Return the workers of the named application or of the default graph, or else those of the settings."""
         if name := application or default_graph():
             sagas = choose_application(name).sagas
@@ -280,7 +280,7 @@ class _Workers:
         if self.tools is None:
             queues = _queues_to_check(self.settings)
         else:
-            queues = [self.task_queue, queue_of_swarms(self.task_queue)]
+            queues = [self.task_queue, queue_of_batches(self.task_queue)]
         stranded = await stranded_steps(client, queues)
         if stranded:
             raise CommandError(
@@ -307,7 +307,7 @@ def _queues_to_check(settings: Settings) -> list[str]:
 async def restore(*, by: By = None, json_output: Json = False) -> int:
     """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
 
-    It also stops running turns and swarms, and signs the gap in the audit log. What Temporal still has of the sagas
+    It also stops running turns and batches, and signs the gap in the audit log. What Temporal still has of the sagas
     in that gap is appended again. It can be repeated.
 
     Example: countermand admin restore --by grace
@@ -334,7 +334,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
 
     # ``saga reconcile`` finds effects through a tool's ``list_effects``. For the other tools, the operator must look
     # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.
-    changing = [tool for tool in tools.values() if tool.effect is not Effect.READ and tool.name not in BUILTIN]
+    changing = [tool for tool in tools.values() if tool.effect is not EffectKind.READ and tool.name not in BUILTIN]
     unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
     if json_output:
         print_json({**held.model_dump(mode="json"), "appended": appended, "unlisted": [*unlisted]})
@@ -402,10 +402,10 @@ async def doctor(*, json_output: Json = False) -> int:
             console.print(f"{finding.check:<17} {finding.found}", soft_wrap=True)
             if finding.fix:
                 console.print(f"{'':<25} {finding.fix}", style="bold", soft_wrap=True)
-    return ERROR if any(finding.status is Status.ERROR for finding in findings) else COMMITTED
+    return ERROR if any(finding.status is DoctorStatus.ERROR for finding in findings) else COMMITTED
 
 
-async def _findings() -> tuple[Finding, ...]:
+async def _findings() -> tuple[DoctorFinding, ...]:
     """Load the settings, the keys and the user's code, and then check the installation."""
     try:
         settings = Settings()
@@ -424,7 +424,7 @@ async def _findings() -> tuple[Finding, ...]:
     application_queue = loaded.sagas.task_queue if loaded else None
 
     async with use_servers(settings, notify=print_progress) as endpoints:
-        release = Release(tools, own_queues(settings), served_graph, application_queue)
+        release = LocalReleaseFacts(tools, own_queues(settings), served_graph, application_queue)
         return diagnose(await collect(settings, endpoints, release))
 
 
@@ -448,16 +448,17 @@ async def forget(
     """
     settings = Settings()
     account = _account_to_forget(user, issuer, settings)
-    # An identity provider may name a tenant "Acme Inc.", which is no valid id. Its data is stored under a derived one.
+    # An identity provider may name a tenant "Acme Inc.", which is not a valid id. Its data is stored under a derived
+    # one.
     tenant_id = tenant if is_id(tenant) else tenant_of(tenant)
     async with (
         use_servers(settings, notify=print_progress) as endpoints,
         # Five seconds for each operation. The default of 20 ms is for agents, which can do without the cache.
-        Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
+        RedisConnection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
     ):
         client = await connect(endpoints, settings=settings, tools=configured_tools(settings))
         with (
-            closing(Salts(salts_location(settings), create=False)) as salts,
+            closing(SaltStore(salts_location(settings), create=False)) as salts,
             closing(open_checkpoints(settings)) as threads,
         ):
             erased = await erasure.forget(client, redis, salts, threads, user=account, tenant=tenant_id)
@@ -500,7 +501,7 @@ def token(
     name: Annotated[str, Parameter(help="The user's account, as the audit log will name it.")],
     /,
     *,
-    role: Annotated[Role, Parameter(help="The user's role.")] = Role.CUSTOMER,
+    role: Annotated[UserRole, Parameter(help="The user's role.")] = UserRole.CUSTOMER,
     tenant: Annotated[str, Parameter(help="The user's tenant.")] = "default",
     json_output: Json = False,
 ) -> int:
@@ -508,7 +509,7 @@ def token(
 
     Example: countermand admin token ada --role approver >> users.yaml
     """
-    user = User(name=name, tenant=tenant, role=role)
+    user = AuthenticatedUser(name=name, tenant=tenant, role=role)
     secret = secrets.token_urlsafe(32)
     line = f'"{user.name}": {{role: {user.role}, tenant: "{user.tenant}", sha256: "{token_hash(secret)}"}}'
     if json_output:

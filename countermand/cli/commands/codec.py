@@ -7,7 +7,7 @@ from typing import Annotated
 import uvicorn
 from cyclopts import Parameter
 
-from countermand.cli.options.listening import listen_on, serve_http, url_of
+from countermand.cli.options.http_server import listen_on, serve_http, url_of
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.payloads.encryption import KEY_VARIABLE, EncryptingCodec, load_cipher
 from countermand.runtime.embedded import use_servers

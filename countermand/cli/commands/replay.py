@@ -8,7 +8,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from countermand.agents.calls.recorder import read_runs
+from countermand.agents.langgraph.transaction.run_recorder import read_runs
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import GraphChoice, application_of_settings, choose_application, default_graph
 from countermand.cli.options.sagas import SagaId, check_output_folder, imported_function, temporal_client
@@ -22,14 +22,14 @@ from countermand.cli.terminal.console import (
     print_json,
     stdout,
 )
-from countermand.runtime.audit_log import open_checkpoints
-from countermand.saga.model.wording import counted
-from countermand.saga.recovery.sagas import read_saga
+from countermand.runtime.databases import open_checkpoints
+from countermand.saga.model.exception_formatting import counted
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.settings import Settings
-from countermand.testing.replay.bundle import CONTAINS, Bundle, load_bundle, make_bundle
+from countermand.testing.replay.bundle import CONTAINS, ReplayBundle, load_bundle, make_bundle
 from countermand.testing.replay.generated_test import NOT_TESTED, source_of_test
-from countermand.testing.replay.options import OptionInvalid, ReplayOptions
-from countermand.testing.replay.run import Replay
+from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
+from countermand.testing.replay.run import ReplayRun
 from countermand.tools.loading import load_tools
 
 replay = App(name="replay")
@@ -64,8 +64,7 @@ async def record(
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
     is_graph_of_toolset = not (graph or default_graph())
-    # The graph of a toolset, such as the demo's, has run on the workers
-    # of the settings, whichever application has wrapped it.
+    # A toolset's graph, such as the demo's, runs on the settings' workers, whichever application wraps it.
     sagas = application_of_settings() if is_graph_of_toolset else choose_application(chosen).sagas
 
     bundle = await _bundle_of(sagas, saga_id, chosen)
@@ -92,7 +91,7 @@ def _new_test(output: Path | None, saga_id: str) -> Path:
     return test
 
 
-async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
+async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> ReplayBundle:
     async with temporal_client(sagas.settings, sagas.tools) as client:
         # This raises the right error for an unknown id, which would otherwise be reported as not recorded.
         await read_saga(client, saga_id)
@@ -107,7 +106,7 @@ async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> Bundle:
         return await make_bundle(client, saga_id, runs, graph)
 
 
-def _show_recorded(bundle: Bundle, file: Path, test: Path | None, *, json_output: bool) -> None:
+def _show_recorded(bundle: ReplayBundle, file: Path, test: Path | None, *, json_output: bool) -> None:
     # No recorded result can replace these tools, such as handoffs, so a replay has to run their code.
     real = sorted({*bundle.runs.part_of_graph})
     if json_output:
@@ -175,8 +174,8 @@ async def run(
         options = ReplayOptions(
             real=real or (), state=imported_function("--state", state), fault=fault, volatile=volatile
         )
-        report = await Replay(bundle, options).run(chosen)
-    except OptionInvalid as error:
+        report = await ReplayRun(bundle, options).run(chosen)
+    except ReplayOptionInvalid as error:
         raise CommandError(str(error), USAGE) from error
     if report.state is None and report.difference:
         # The run has failed before its first step, so there are no steps to report.

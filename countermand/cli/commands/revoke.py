@@ -3,7 +3,8 @@
 The command has three forms:
 
 - ``revoke SAGA`` undoes that saga at once, unless it has a conflict or needs a second person.
-- ``revoke --batch relabel-7``, or with other filters, starts a *job*: a workflow that previews the undos of the chosen
+- ``revoke --batch relabel-7``, or with other filters, starts a ``RevocationJob``, which previews the undos of the
+  chosen
   sagas. The command shows the preview, and the job runs the undos once that is confirmed.
 - ``revoke --job ID`` returns to an earlier job, to confirm, continue, stop or show it.
 """
@@ -41,11 +42,11 @@ from countermand.cli.terminal.console import (
     stdout,
     with_hint,
 )
+from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.types import Principal
-from countermand.saga.model.wording import as_one_line, counted
 from countermand.saga.revocation.client import (
-    Progress,
-    Revocation,
+    ProgressCallback,
+    RevocationReport,
     confirm_revoke,
     follow,
     in_a_sentence,
@@ -54,10 +55,10 @@ from countermand.saga.revocation.client import (
     stop_revoke,
 )
 from countermand.saga.revocation.client import revoke as revoke_saga
-from countermand.saga.revocation.job import JobStatus, Phase
-from countermand.saga.revocation.preview import FINE, Prospect, SagaPreview
+from countermand.saga.revocation.csv_export import csv_lines
+from countermand.saga.revocation.job import JobPhase, RevocationJobStatus
+from countermand.saga.revocation.preview import FINE, ExpectedOutcome, SagaPreview
 from countermand.saga.revocation.selection import Selection
-from countermand.saga.revocation.table import csv_lines
 
 _SHOWN_UNDOS = 10
 """How many of the sagas without a problem a preview lists. It lists all others."""
@@ -70,7 +71,11 @@ _JSON_TEXT = re.compile(r'[\[{][\s\[{]*"')
 
 _STRING_OR_SEPARATOR = re.compile(r'(?P<string>"(?:\\.|[^"\\])*"?)|\s*(?P<separator>[,:])\s*')
 
-_STYLES = {Prospect.CONFLICT: "yellow", Prospect.UNAVAILABLE: "red", Prospect.IRREVERSIBLE: "yellow"}
+_STYLES = {
+    ExpectedOutcome.CONFLICT: "yellow",
+    ExpectedOutcome.UNAVAILABLE: "red",
+    ExpectedOutcome.IRREVERSIBLE: "yellow",
+}
 
 
 @Parameter(name="*", group="Filters")
@@ -151,7 +156,9 @@ async def revoke(
         if stop:
             await stop_revoke(client, job_id)
 
-        found = await _with_progress(lambda progress: follow(client, job_id, progress, as_long_as={Phase.PREVIEWING}))
+        found = await _with_progress(
+            lambda progress: follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
+        )
         if not json_output:
             await show_revocation(client, found, stdout())
 
@@ -193,9 +200,9 @@ def _chosen_by(filters: FilterOptions, *, last: bool, after: str | None) -> dict
     return chosen
 
 
-def _is_confirmed(found: JobStatus, *, yes: bool) -> bool:
+def _is_confirmed(found: RevocationJobStatus, *, yes: bool) -> bool:
     """Whether to run a job, or to follow it if it runs. This may ask the user."""
-    if found.phase is Phase.REVOKING:
+    if found.phase is JobPhase.REVOKING:
         return True
     if not _awaits_confirmation(found):
         return False
@@ -204,14 +211,14 @@ def _is_confirmed(found: JobStatus, *, yes: bool) -> bool:
     return sys.stdin.isatty() and _ask_to_undo(found)
 
 
-def _awaits_confirmation(job: JobStatus) -> bool:
+def _awaits_confirmation(job: RevocationJobStatus) -> bool:
     """Whether a job has sagas left to undo, and would begin or continue if it were confirmed."""
-    return job.to_undo > 0 and job.phase in {Phase.PREVIEWED, Phase.STOPPED}
+    return job.to_undo > 0 and job.phase in {JobPhase.PREVIEWED, JobPhase.STOPPED}
 
 
-def _exit_code(found: JobStatus) -> int:
+def _exit_code(found: RevocationJobStatus) -> int:
     """Return success only if no saga has a problem: in the results, or in the preview of a job that has not run."""
-    if found.phase is Phase.STOPPED:
+    if found.phase is JobPhase.STOPPED:
         return OPEN
     totals = found.done if found.confirmation else found.preview
     # ``sagas`` counts the sagas by their outcome.
@@ -251,7 +258,7 @@ async def _revoke_one(
     return exit_code_of(report.state)
 
 
-def _ask_to_undo(preview: JobStatus) -> bool:
+def _ask_to_undo(preview: RevocationJobStatus) -> bool:
     """Ask on standard input whether to confirm a preview."""
     stderr().print(f"Undo {counted(preview.to_undo, 'saga')}? [y/N] ", end="")
     try:
@@ -260,7 +267,7 @@ def _ask_to_undo(preview: JobStatus) -> bool:
         return False
 
 
-async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> Revocation:
+async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> RevocationReport:
     """Confirm a job, and show its progress. A cancellation stops the job."""
     try:
         return await _with_progress(
@@ -272,15 +279,15 @@ async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> Re
         raise
 
 
-async def _with_progress(work: Callable[[Progress], Awaitable[Revocation]]) -> Revocation:
-    """Print a line every few seconds while a job works, or a hint if no worker has answered."""
-    latest: JobStatus | None = None
+async def _with_progress(work: Callable[[ProgressCallback], Awaitable[RevocationReport]]) -> RevocationReport:
+    """Print a line every few seconds while a job works, or a hint if no worker responds."""
+    latest: RevocationJobStatus | None = None
 
-    def note(status: JobStatus) -> None:
+    def record_status(status: RevocationJobStatus) -> None:
         nonlocal latest
         latest = status
 
-    working = asyncio.ensure_future(work(note))
+    working = asyncio.ensure_future(work(record_status))
     try:
         while True:
             await asyncio.wait([working], timeout=_PROGRESS_EVERY)
@@ -291,7 +298,7 @@ async def _with_progress(work: Callable[[Progress], Awaitable[Revocation]]) -> R
         working.cancel()
 
 
-def _progress_of(status: JobStatus | None) -> str:
+def _progress_of(status: RevocationJobStatus | None) -> str:
     if status is None:
         return NEEDS_WORKER
     if status.confirmation is None:
@@ -301,12 +308,12 @@ def _progress_of(status: JobStatus | None) -> str:
     return f"{status.done.count:,} of {status.preview.count:,}: {in_a_sentence(status)}"
 
 
-async def show_revocation(client: Client, status: JobStatus, console: Console) -> None:
+async def show_revocation(client: Client, status: RevocationJobStatus, console: Console) -> None:
     """Print a preview with its first undos and all of its problems, or a report with what it has left."""
     is_preview = status.confirmation is None
     fine_sagas = 0
     async for saga in revocation_lines(client, status):
-        # A saga is fine if it can be undone, or has been. The others need a person's attention.
+        # A saga is fine if it can be undone, or has been. The others need an operator.
         if not saga.is_fine:
             _show_saga(saga, console)
             continue
@@ -317,7 +324,7 @@ async def show_revocation(client: Client, status: JobStatus, console: Console) -
         console.print(f"… and {fine_sagas - _SHOWN_UNDOS:,} more without a problem; --csv lists all.", style="dim")
 
     console.print(in_a_sentence(status), style="bold", soft_wrap=True)
-    if status.phase is Phase.UNCONFIRMED and status.to_undo:
+    if status.phase is JobPhase.UNCONFIRMED and status.to_undo:
         console.print("This preview was discarded, or has expired. Nothing was changed.")
     elif status.four_eyes and is_preview:
         console.print("Their policy has four_eyes, so another person has to confirm.", style="yellow")
@@ -330,7 +337,7 @@ def _show_saga(saga: SagaPreview, console: Console) -> None:
         return
 
     title = f"{saga.id}: {saga.summary}"
-    if saga.prospect in {Prospect.CONFLICT, Prospect.UNAVAILABLE}:
+    if saga.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.UNAVAILABLE}:
         # If one step can't be undone for these reasons, the job undoes none of the saga's steps.
         title += " (left whole)"
     console.print(one_line(title), soft_wrap=True)
@@ -338,7 +345,7 @@ def _show_saga(saga: SagaPreview, console: Console) -> None:
     for step in saga.deciding_steps:
         console.print(f"  {step.no}. {one_line(str(step))}", style=_STYLES.get(step.prospect), soft_wrap=True)
         for value in step.values:
-            if step.prospect is Prospect.CONFLICT:
+            if step.prospect is ExpectedOutcome.CONFLICT:
                 text = str(value)
             else:
                 # The undo would replace the value that the saga wrote by the value from before.
@@ -354,7 +361,7 @@ def _as_text(value: JsonValue) -> str:
     return _STRING_OR_SEPARATOR.sub(lambda found: found["string"] or f"{found['separator']} ", value)
 
 
-async def _export(client: Client, found: Revocation, csv: Path | None, *, as_json: bool) -> None:
+async def _export(client: Client, found: RevocationReport, csv: Path | None, *, as_json: bool) -> None:
     """Write all sagas of a job to the CSV file and as JSON, as far as the options ask for that."""
     if csv is not None:
         with csv.open("w", encoding="utf-8", newline="") as file:

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from rich.table import Table
 from temporalio.client import Client
 
-from countermand.agents.chat.turn import usage_in
+from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, reading_client, temporal_client
@@ -29,34 +29,34 @@ from countermand.cli.terminal.console import (
     with_hint,
 )
 from countermand.runtime.client import load_approver, options_of
-from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.conflicts import in_words, shown_fields
+from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.ids import RECOVER
-from countermand.saga.model.pending import Completion
+from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, SagaState
+from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import (
     ANONYMOUS,
     JSON_OBJECT,
+    CallOutcome,
     JsonObject,
-    Outcome,
     Principal,
     ProbeAnswer,
     SagaOptions,
 )
-from countermand.saga.model.wording import as_one_line, counted
-from countermand.saga.records.lines import SagaLine, Search, amount_of
 from countermand.saga.records.listing import search_sagas
-from countermand.saga.recovery.completions import complete as complete_step
+from countermand.saga.records.search import SagaListItem, SagaQuery, amount_of
+from countermand.saga.recovery.completion_delivery import complete as complete_step
 from countermand.saga.recovery.janitor import SweepInput, janitor_health, sweep
-from countermand.saga.recovery.reconcile import Reconciliation, Repairs, repair
+from countermand.saga.recovery.reconcile import ReconciliationReport, RepairReport, repair
 from countermand.saga.recovery.reconcile import reconcile as compare
-from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.sagas import SagaDetail, list_sagas, read_saga
-from countermand.saga.recovery.stuck import Backlog, read_backlog, stuck_workflows
+from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.saga_reader import SagaDetail, list_sagas, read_saga
+from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stuck_workflows
 from countermand.saga.recovery.undo_saga import UndoSaga, tools_for
 from countermand.settings import Settings
 
@@ -113,7 +113,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
     janitor = await janitor_health(client)
     # Without a janitor, the namespace was never set up, and lacks the search attributes of these two queries.
     stuck = await stuck_workflows(client) if janitor.last_sweep else []
-    backlog = await read_backlog(client) if janitor.last_sweep else Backlog()
+    backlog = await read_backlog(client) if janitor.last_sweep else SagaBacklog()
 
     if stuck or backlog.needs_attention:
         code = NEEDS_ATTENTION
@@ -143,7 +143,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
     if stuck:
         line += f" Stuck workflows: {len(stuck)}."
     stdout().print(line)
-    if backlog != Backlog():
+    if backlog != SagaBacklog():
         stdout().print(
             f"Sagas that need attention: {backlog.needs_attention}; still rolling back: {backlog.rolling_back}; "
             f"not in the audit log yet: {backlog.audit_appends}.",
@@ -185,7 +185,7 @@ async def reconcile(
     return NEEDS_ATTENTION if reconciliation.findings else COMMITTED
 
 
-def _show_reconciliation(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
+def _show_reconciliation(reconciliation: ReconciliationReport, repairs: RepairReport | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
     effects = counted(reconciliation.effects, "effect")
@@ -210,7 +210,7 @@ def _show_reconciliation(reconciliation: Reconciliation, repairs: Repairs | None
         console.print(f"repair manually at the provider: {key}")
 
 
-def _show_omissions(reconciliation: Reconciliation) -> None:
+def _show_omissions(reconciliation: ReconciliationReport) -> None:
     """Say what was not compared, so that "0 differences" is not taken for more than it is."""
     console = stdout()
     if reconciliation.unlisted:
@@ -272,11 +272,11 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
     tenant = given.pop("tenant", ANONYMOUS.tenant)
     try:
         scope = Principal.model_validate({"tenant": tenant})
-        search = Search.model_validate({**given, "state": state})
+        search = SagaQuery.model_validate({**given, "state": state})
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error
 
-    lines: list[SagaLine] = []
+    lines: list[SagaListItem] = []
     async with reading_client() as (client, _):
         while len(lines) < limit:
             page = await search_sagas(client, scope, search)
@@ -335,7 +335,7 @@ def _show_saga(detail: SagaDetail, tools: Toolset) -> None:
         table.add_row(*_row(step, began, tools))
     console.print(table)
 
-    _show_notes(detail)
+    _show_step_details(detail)
     for replacement in detail.replacements:
         console.print(one_line(str(replacement)), soft_wrap=True)
     for wait in detail.lock_waits:
@@ -346,7 +346,7 @@ def _show_saga(detail: SagaDetail, tools: Toolset) -> None:
         _show_residual(detail, residual)
 
 
-def _show_notes(detail: SagaDetail) -> None:
+def _show_step_details(detail: SagaDetail) -> None:
     console = stdout()
     for step in detail.steps:
         if step.call.locks:
@@ -428,11 +428,11 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
 
 def _shown_outcome(step: RecordedStep) -> str:
     """Return a step's outcome, refined by what its probe has found and by whether its result is still pending."""
-    probe_found_nothing = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
-    # The call got no answer, and its probe has found no effect. If the saga has then seen no need for an undo, the call
-    # is as good as refused. If it has, the request could still arrive after the probe, so the outcome remains unknown.
-    if probe_found_nothing and step.compensation is Compensation.NONE:
-        return Outcome.REFUSED
+    probe_found_nothing = step.outcome is CallOutcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
+    # The call got no response, and its probe found no effect. If the saga needed no undo, the call counts as refused.
+    # Otherwise the request could still arrive after the probe, so the outcome remains unknown.
+    if probe_found_nothing and step.compensation is CompensationStatus.NONE:
+        return CallOutcome.REFUSED
     # If it is the undo that the provider has not finished, the call's own outcome is known.
     if step.pending and not step.pending.undo:
         return "pending"
@@ -463,19 +463,19 @@ async def resolve(
     Example: countermand saga resolve chat-1a2b3c4d/t2 7 --retry
     """
     flags = {
-        Choice.RETRY: retry,
-        Choice.KEEP: keep,
-        Choice.OVERWRITE: overwrite,
-        Choice.DONE_BY_HAND: done_by_hand,
-        Choice.GIVE_UP: give_up,
-        Choice.ACCEPT: accept,
+        ResidualAction.RETRY: retry,
+        ResidualAction.KEEP: keep,
+        ResidualAction.OVERWRITE: overwrite,
+        ResidualAction.DONE_BY_HAND: done_by_hand,
+        ResidualAction.GIVE_UP: give_up,
+        ResidualAction.ACCEPT: accept,
     }
     chosen = [choice for choice, wanted in flags.items() if wanted]
     if len(chosen) != 1:
         raise CommandError(
             "choose exactly one of --retry, --keep, --overwrite, --done-by-hand, --give-up and --accept", USAGE
         )
-    decision = Decision(
+    decision = ResidualDecision(
         step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason, despite_probe=despite_probe
     )
 
@@ -513,7 +513,7 @@ async def complete(
     except ValidationError as error:
         raise CommandError(f"--result {result!r:.80} is not a JSON object", USAGE) from error
     try:
-        completion = Completion(key=key, status=status, result=given, reason=reason, by=by or getpass.getuser())
+        completion = StepCompletion(key=key, status=status, result=given, reason=reason, by=by or getpass.getuser())
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error
     async with temporal_client() as client:

@@ -1,8 +1,7 @@
 """``countermand up`` and ``down``: the embedded servers.
 
-A *supervisor* is the process that runs the servers of a state folder. A command that needs servers and finds none
-starts one in the background, as ``up --while-used``. That supervisor stops soon after the last *lease* has ended: the
-connection that each command keeps open to it. The *world* is the server of simulated providers, such as the demo's.
+A supervisor process runs the servers of a state folder. A command that finds none running starts one in the background,
+as ``up --while-used``. That supervisor stops soon after the last command disconnects.
 """
 
 import os
@@ -20,8 +19,8 @@ from countermand.cli.terminal.console import CommandError, Json, print_json, std
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
-from countermand.runtime.embedded.servers import Ports, has_world
-from countermand.runtime.embedded.supervisor import STAY, Supervisor
+from countermand.runtime.embedded.servers import ServerPorts, has_world
+from countermand.runtime.embedded.supervisor import STAY, ServerSupervisor
 from countermand.saga.model.masking import without_password
 from countermand.servers.web import PORT
 from countermand.settings import Settings
@@ -47,7 +46,7 @@ async def up(
     os.umask(0o077)
     settings = Settings()
     log_to_stderr()
-    ports = Ports(temporal=temporal_port, ui=ui_port, redis=redis_port, world=world_port)
+    ports = ServerPorts(temporal=temporal_port, ui=ui_port, redis=redis_port, world=world_port)
     if not ephemeral:
         return await _run(
             settings, ports, as_json=json_output, while_used=while_used, note="Press Ctrl-C to stop them."
@@ -58,11 +57,11 @@ async def up(
         return await _run(settings, ports, as_json=json_output, while_used=False, note=note)
 
 
-async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: bool, note: str) -> int:
+async def _run(settings: Settings, ports: ServerPorts, *, as_json: bool, while_used: bool, note: str) -> int:
     """Run the servers, or show where they already run."""
     announce = partial(_show, as_json=as_json, note=note)
     while (lease := await find_servers(settings.state_folder)) is None:
-        if await Supervisor(settings, ports, while_used=while_used, announce=announce).run():
+        if await ServerSupervisor(settings, ports, while_used=while_used, announce=announce).run():
             return 0
         # Another command has started a supervisor first, so look for its servers.
 
@@ -79,7 +78,7 @@ async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: b
     return 0
 
 
-def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
+def _check_ports(requested: ServerPorts, reply: SupervisorReply) -> None:
     """Reject ports that differ from those of the running servers."""
     if reply.endpoints is None:
         # The servers have failed to start, which ``_show`` reports.

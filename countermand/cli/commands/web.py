@@ -12,24 +12,24 @@ import uvicorn
 from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
-from countermand.agents.chat.client import Chat
-from countermand.cache.connection import Connection
-from countermand.cache.feed import Feed
-from countermand.cli.options.graphs import Configurable, GraphChoice, TeamChoice, choose_responder
-from countermand.cli.options.listening import UsersFile, listen_on, load_access_control, serve_http, url_of
+from countermand.agents.chat.client import ChatClient
+from countermand.cache.connection import RedisConnection
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.graphs import Configurable, GraphChoice, TeamChoice, load_selected_graph
+from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.audit_log import log_location
 from countermand.runtime.client import connect, load_approver, options_of
+from countermand.runtime.databases import log_location
 from countermand.runtime.embedded import use_servers
-from countermand.runtime.embedded.endpoints import Endpoints, access_secret, make_folder
-from countermand.servers.access.sign_ins import SignIns
-from countermand.servers.access.users import Role, User
+from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
+from countermand.servers.access.sign_ins import BrowserSessionStore
+from countermand.servers.access.users import AuthenticatedUser, UserRole
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
-from countermand.servers.web.site import Site
+from countermand.servers.web.site import SiteContext
 from countermand.settings import Settings
 
 _SHORTEST_KEY = 32
@@ -55,10 +55,10 @@ async def web(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    responder = choose_responder(graph, team, leave_to_workers=True).configured(configurable)
-    settings = responder.settings
-    served = responder.graph
-    chosen = responder.choose_model(model)
+    selected = load_selected_graph(graph, team, leave_to_workers=True).configured(configurable)
+    settings = selected.settings
+    served = selected.graph
+    chosen = selected.choose_model(model)
 
     has_users = users is not None or bool(settings.oidc_issuer)
     is_reachable_by_others = bool(url) or host not in _LOOPBACK
@@ -77,35 +77,35 @@ async def web(
     # Without configured users, whoever runs this command is the operator, and gets a token. Even loopback needs one,
     # because every user of the machine can reach it.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
-    access = load_access_control(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
+    access = load_access_control(settings, users, {token: AuthenticatedUser(name=local_user(), role=UserRole.OPERATOR)})
 
-    responder.start()
+    selected.start()
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
         endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
         cipher = load_cipher(settings.state_folder)
-        redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-        feed = Feed(redis)
+        redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
+        feed = SessionFeed(redis)
 
         # The page copies this for each conversation.
-        template = Chat(
-            client=await connect(endpoints, settings=settings, tools=responder.tools),
-            task_queue=responder.task_queue,
+        template = ChatClient(
+            client=await connect(endpoints, settings=settings, tools=selected.tools),
+            task_queue=selected.task_queue,
             session="",
             model=chosen,
             graph=served,
             options=options_of(settings),
             feed=feed,
         )
-        if simulator := responder.tools.simulator_for(served.tools, endpoints.world_url):
+        if simulator := selected.tools.simulator_for(served.tools, endpoints.world_url):
             stack.push_async_callback(simulator.aclose)
-        site = Site(
+        site = SiteContext(
             template=template,
             feed=feed,
             state_folder=settings.state_folder,
             access=access,
             secret=secret,
-            sign_ins=stack.enter_context(closing(SignIns(log_location(settings)))),
+            sign_ins=stack.enter_context(closing(BrowserSessionStore(log_location(settings)))),
             callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
             simulator=simulator,
@@ -164,7 +164,7 @@ def _end_streams() -> None:
     AppStatus.should_exit = True
 
 
-def _namespace_page(endpoints: Endpoints) -> str | None:
+def _namespace_page(endpoints: ServerEndpoints) -> str | None:
     """The namespace's page in Temporal's web UI."""
     if not endpoints.temporal_ui:
         return None

@@ -8,9 +8,9 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.application.client import Countermand
-from countermand.application.engine import Role
+from countermand.application.engine import WorkerOptions
 from countermand.cli.options.graphs import (
     ApplicationChoice,
     TeamChoice,
@@ -23,8 +23,8 @@ from countermand.cli.terminal.console import USAGE, CommandError, print_json, st
 from countermand.cli.terminal.streams import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
+from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.wording import counted
 from countermand.settings import Queues, rates_in
 from countermand.telemetry.runtimes import create_runtime
 from countermand.tools.loading import load_tools
@@ -37,14 +37,14 @@ async def worker(
     application: ApplicationChoice = None,
     /,
     *,
-    # Another way to pass ``application``, in the form that ``chat`` and ``swarm`` take.
+    # Another way to pass ``application``, in the form that ``chat`` and ``batch`` take.
     graph: Annotated[str | None, Parameter(show=False)] = None,
     team: TeamChoice = None,
     no_project: Annotated[
         bool, Parameter(help="Serve only the settings' task queue, and not an application's own.")
     ] = False,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
-    queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
+    queues: Annotated[Queues, Parameter(help="Serve only chats, only batches, or all.")] = "all",
     build_id: Annotated[
         str | None, Parameter(help="Name of this version; its sagas stay on it. Default: COUNTERMAND_BUILD_ID.")
     ] = None,
@@ -90,7 +90,7 @@ async def worker(
             chosen,
         )
     sagas.task_queue = task_queue or sagas.task_queue
-    sagas.role = Role(
+    sagas.worker_options = WorkerOptions(
         is_worker=True,
         queues=queues,
         build_id=build_id,

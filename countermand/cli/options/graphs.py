@@ -7,8 +7,7 @@ The first of these that is given decides:
 3. ``langgraph.json`` in the current folder;
 4. the demo's toolset, if it is installed.
 
-A toolset may come with a graph and with models. A *team* is a graph that is built
-from a YAML file. To *serve* a graph is to run it for the turns that Temporal schedules.
+A toolset may include a graph and models. ``--team`` builds a graph from a YAML file.
 
 Every worker serves a toolset's graph. The user's own graph or team is usually served by the command's own process. The
 sagas of the user's own graph run on its application's task queue, and the others on the settings' queue.
@@ -23,12 +22,12 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
 
 from cyclopts import Parameter
 
+from countermand.agents.batch.lines import BatchLine
 from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.models.allowed_files import grant_model
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
-from countermand.agents.swarm.lines import Line
-from countermand.application.project import prepare_current_folder
+from countermand.application.langgraph_json import prepare_current_folder
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.audit.entries import digest
@@ -38,7 +37,7 @@ from countermand.settings import Settings
 from countermand.tools.loading import APP_VARIABLE, import_named, is_import_name, load_graph, load_tools
 
 if TYPE_CHECKING:
-    from countermand.agents.chat.graph_state import ChatGraph
+    from countermand.agents.chat.serving.graph_state import ChatGraph
     from countermand.agents.team.team import Team
     from countermand.application.client import Countermand
 
@@ -66,7 +65,7 @@ Configurable = Annotated[
 _PROJECT = "langgraph.json"
 
 
-class Loaded(NamedTuple):
+class LoadedApplication(NamedTuple):
     """What a command has loaded: an application, the graph that was named, if any, and that graph's name."""
 
     sagas: "Countermand"
@@ -75,7 +74,7 @@ class Loaded(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Responder:
+class SelectedGraph:
     """The graph that answers a chat's messages or a batch's lines.
 
     Attributes:
@@ -133,7 +132,7 @@ class Responder:
             )
         return self._check_model(self.settings.model, "COUNTERMAND_MODEL")
 
-    def check_lines(self, lines: Sequence[Line]) -> tuple[Line, ...]:
+    def check_lines(self, lines: Sequence[BatchLine]) -> tuple[BatchLine, ...]:
         """Check the models of a batch's lines, and return the lines with absolute paths in their names.
 
         Raises:
@@ -165,9 +164,9 @@ def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]
     return values
 
 
-def choose_responder(
+def load_selected_graph(
     graph: str | None, team: str | None = None, *, leave_to_workers: bool = False, private: bool = False
-) -> Responder:
+) -> SelectedGraph:
     """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
     Without a name it is the graph of a toolset, which every worker serves.
@@ -184,12 +183,12 @@ def choose_responder(
     if is_graph_of_toolset:
         # Without a task queue of its own, the graph is left to the workers of the settings.
         described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
-        return Responder(sagas.settings, sagas.tools, described)
+        return SelectedGraph(sagas.settings, sagas.tools, described)
 
     # On a cluster, the user has deployed workers for their own graph. No worker is expected to have a team's file.
     workers_have_graph = not team and not sagas.settings.embedded
     if leave_to_workers and workers_have_graph:
-        return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
+        return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
 
     if private and team:
         # Its sagas and tools need the workers of the settings, which private servers would not have. But under a new
@@ -205,7 +204,7 @@ def choose_responder(
         print_progress(f"Starting {team or name} …")
         sagas.serve(loaded, name=name)
 
-    return Responder(sagas.settings, sagas.tools, sagas.describe(loaded, name=name), start)
+    return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name), start)
 
 
 def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, ChatGraph, str]":
@@ -236,7 +235,7 @@ def default_graph() -> str | None:
     return _PROJECT if Path(_PROJECT).is_file() else None
 
 
-def configured_application(settings: Settings) -> Loaded | None:
+def configured_application(settings: Settings) -> LoadedApplication | None:
     """Load the graph or the ``Countermand`` that the settings name; None if they name a toolset, or nothing."""
     if not settings.app or _names_toolset(settings.app):
         return None
@@ -253,12 +252,12 @@ def _names_toolset(app: str) -> bool:
         raise CommandError(str(error), USAGE) from error
 
 
-def choose_application(name: str) -> Loaded:
+def choose_application(name: str) -> LoadedApplication:
     """Load the application and graph that a command names. Raises ``CommandError``."""
     from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
 
     try:
-        return Loaded(*load_application(name, at_exit))
+        return LoadedApplication(*load_application(name, at_exit))
     except CountermandError as error:
         raise CommandError(str(error), USAGE) from error
 
@@ -273,16 +272,16 @@ def application_of_settings() -> "Countermand":
     return sagas
 
 
-def _load_graph_of_toolset() -> Loaded:
-    from countermand.agents.chat.graph_state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
+def _load_graph_of_toolset() -> LoadedApplication:
+    from countermand.agents.chat.serving.graph_state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
 
     sagas = application_of_settings()
     if sagas.tools.graph_name is None:
         raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
-    return Loaded(sagas, as_chat_graph(load_graph(sagas.tools)), sagas.tools.graph_name)
+    return LoadedApplication(sagas, as_chat_graph(load_graph(sagas.tools)), sagas.tools.graph_name)
 
 
-def load_team(file: str) -> Loaded:
+def load_team(file: str) -> LoadedApplication:
     """Build the graph of a team's file. Its sagas and tools are left to the workers of the settings' task queue.
 
     The graph's name is derived from the team, so that no process answers for another version of the file.
@@ -291,11 +290,11 @@ def load_team(file: str) -> Loaded:
         CommandError: The team is invalid, or one of its models is unknown or unavailable.
     """
     from countermand.agents.team.team import Team  # noqa: PLC0415 - it loads LangChain's agents
-    from countermand.application.engine import Role  # noqa: PLC0415 - it loads LangGraph
+    from countermand.application.engine import WorkerOptions  # noqa: PLC0415 - it loads LangGraph
 
     sagas = application_of_settings()
     # This process only runs the graph, and serves no queue of sagas.
-    sagas.role = Role(queues=None)
+    sagas.worker_options = WorkerOptions(queues=None)
     try:
         team = Team.load(file)
         graph = _with_checked_models(team, sagas).build(sagas)
@@ -303,7 +302,7 @@ def load_team(file: str) -> Loaded:
         raise CommandError(f"--team: {error}", USAGE) from error
 
     version = digest(team.model_dump(mode="json"))[-12:]
-    return Loaded(sagas, graph, f"team-{version}")
+    return LoadedApplication(sagas, graph, f"team-{version}")
 
 
 def _with_checked_models(team: "Team", sagas: "Countermand") -> "Team":
@@ -325,7 +324,7 @@ def serve_local_undos() -> None:
     if not settings.embedded:
         return
 
-    # A project that can't be loaded is no error, since the saga may belong to another application. If the saga does
+    # A project that can't be loaded is not an error, since the saga may belong to another application. If the saga does
     # need this project, the command will say which worker it waits for.
     with suppress(CountermandError, CommandError):
         chosen = default_graph()

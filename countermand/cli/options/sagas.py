@@ -10,7 +10,7 @@ from typing import Annotated, NamedTuple
 from cyclopts import Parameter
 from temporalio.client import Client
 
-from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.batch.client import queue_of_batches
 from countermand.cli.options.graphs import configured_application
 from countermand.cli.terminal.console import (
     USAGE,
@@ -20,7 +20,7 @@ from countermand.cli.terminal.console import (
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import find_servers
-from countermand.runtime.embedded.endpoints import Endpoints, ServersRunning
+from countermand.runtime.embedded.endpoints import ServerEndpoints, ServersAlreadyRunning
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
@@ -47,31 +47,31 @@ async def temporal_client(settings: Settings | None = None, tools: Toolset | Non
         yield await connect(endpoints, settings=settings, tools=tools)
 
 
-class ReadingClient(NamedTuple):
-    """A client for a command that only reads. Without ``has_workers``, no query would get an answer."""
+class InspectionClient(NamedTuple):
+    """A client for a command that only reads. Without ``has_workers``, queries get no response."""
 
     client: Client
     has_workers: bool
 
 
 @asynccontextmanager
-async def reading_client() -> AsyncGenerator[ReadingClient]:
+async def reading_client() -> AsyncGenerator[InspectionClient]:
     """Like ``temporal_client``, but starts only Temporal if no embedded servers run. So no saga or batch continues."""
     settings = Settings()
     tools = configured_tools(settings)
     async with AsyncExitStack() as stack:
         alone = await _temporal_unless_running(settings, stack) if settings.embedded else None
         endpoints = alone or await stack.enter_async_context(use_servers(settings, notify=print_progress))
-        yield ReadingClient(await connect(endpoints, settings=settings, tools=tools), has_workers=alone is None)
+        yield InspectionClient(await connect(endpoints, settings=settings, tools=tools), has_workers=alone is None)
 
 
-async def _temporal_unless_running(settings: Settings, stack: AsyncExitStack) -> Endpoints | None:
+async def _temporal_unless_running(settings: Settings, stack: AsyncExitStack) -> ServerEndpoints | None:
     """Start the embedded Temporal server by itself; or return None, and keep the running servers from stopping."""
     from countermand.runtime.embedded.servers import temporal_alone  # noqa: PLC0415 - it loads Redis's client
 
     while (lease := await find_servers(settings.state_folder)) is None:
         # Another command may be faster.
-        with suppress(ServersRunning):
+        with suppress(ServersAlreadyRunning):
             return await stack.enter_async_context(temporal_alone(settings))
     stack.callback(lease.writer.close)
     return None
@@ -87,7 +87,7 @@ def own_queues(settings: Settings) -> list[str]:
     """The task queues on which the sagas of that application run: its own, and that of its batches."""
     loaded = configured_application(settings)
     queue = loaded.sagas.task_queue if loaded else settings.task_queue
-    return [queue, queue_of_swarms(queue)]
+    return [queue, queue_of_batches(queue)]
 
 
 def checked_id(option: str, value: str) -> str:

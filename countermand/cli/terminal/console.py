@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.segment import Segment
 from typing_extensions import override
 
-from countermand.saga.model.cells import without_formulas
+from countermand.saga.model.csv_escaping import without_formulas
 
 if TYPE_CHECKING:  # keeps --help fast
     from collections.abc import Iterable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from rich.table import Column, Table
     from rich.text import Text
 
-    from countermand.agents.chat.ending import Ending
+    from countermand.agents.chat.turn_outcome import TurnOutcome
     from countermand.saga.model.reports import SagaState
 
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
@@ -104,8 +104,8 @@ class CommandError(Exception):
         self.code = code
 
 
-def exit_code_of(state: SagaState | Ending) -> int:
-    """The exit code for a saga's state or a turn's ending; an open saga needs attention."""
+def exit_code_of(state: SagaState | TurnOutcome) -> int:
+    """The exit code for a saga's state or a turn's outcome; an open saga needs attention."""
     return _CODES.get(state, NEEDS_ATTENTION)
 
 

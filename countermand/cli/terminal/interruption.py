@@ -26,7 +26,7 @@ at_exit = ExitStack()
 ResultT = TypeVar("ResultT")
 
 
-class _Interruption:
+class _ReceivedSignals:
     """The signals that this process received. There is only one instance.
 
     Attributes:
@@ -51,22 +51,22 @@ class _Interruption:
         self.cancel()
 
 
-_interruption = _Interruption()
+_received_signals = _ReceivedSignals()
 
 
 def install_handlers() -> None:
     """Install the signal handlers that cancel the running command."""
-    on_signals(_interruption.receive)
+    on_signals(_received_signals.receive)
 
 
 def exit_code() -> int:
     """128 plus the number of the last signal, by the convention of shells."""
-    return 128 + (_interruption.last or signal.SIGINT)
+    return 128 + (_received_signals.last or signal.SIGINT)
 
 
 def exit_requested() -> bool:
     """Whether the last signal ends the whole command. Ctrl-C only stops the current turn."""
-    return _interruption.last not in (None, signal.SIGINT)
+    return _received_signals.last not in (None, signal.SIGINT)
 
 
 def read_input(prompt: str = "") -> str:
@@ -99,13 +99,13 @@ def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> Result
     Raises:
         KeyboardInterrupt: The coroutine was cancelled by a signal.
     """
-    _interruption.count = 0
+    _received_signals.count = 0
     # If a signal arrives before the coroutine has started, closing it prevents the warning that it was never awaited.
     with closing(work):
         try:
             return runner.run(_cancellable(work))
         except asyncio.CancelledError:
-            if not _interruption.count:
+            if not _received_signals.count:
                 # No signal has arrived, so this cancellation has another cause.
                 raise
             raise KeyboardInterrupt from None
@@ -117,7 +117,7 @@ async def serve_until_stopped(serving: Awaitable[object]) -> None:
     try:
         await serving
     except asyncio.CancelledError:
-        if task is None or not _interruption.count:
+        if task is None or not _received_signals.count:
             raise
         task.uncancel()
 
@@ -132,8 +132,8 @@ async def _cancellable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
     task = asyncio.current_task()
     loop = asyncio.get_running_loop()
     if task is not None:
-        _interruption.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
+        _received_signals.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
     try:
         return await work
     finally:
-        _interruption.cancel = None
+        _received_signals.cancel = None

@@ -37,7 +37,7 @@ class TerminalClosed(OutputBroken):
     """The terminal was closed. Its SIGHUP may arrive a moment later."""
 
 
-class _Descriptor(FileIO):
+class _OutputDescriptor(FileIO):
     """A file descriptor whose errors can be distinguished from those of other files."""
 
     def __init__(self, number: int) -> None:
@@ -90,7 +90,7 @@ def silence_libraries() -> None:
 
 def _output(number: int, encoding: str) -> TextIOWrapper:
     """Open standard output (1) or standard error (2), so that a failed write raises ``OutputBroken``."""
-    raw = _Descriptor(number)
+    raw = _OutputDescriptor(number)
     is_standard_error = number == 2  # noqa: PLR2004
     line_buffering = is_standard_error or raw.isatty()
     return TextIOWrapper(BufferedWriter(raw), encoding, errors="backslashreplace", line_buffering=line_buffering)
@@ -163,11 +163,11 @@ def check_text(text: str, source: str) -> None:
 def log_to_stderr() -> None:
     """Write readable lines to a terminal and JSON elsewhere, without secrets and email addresses."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_Readable() if sys.stderr.isatty() else _JsonLines())
+    handler.setFormatter(_TextLogFormatter() if sys.stderr.isatty() else _JsonLogFormatter())
     logging.basicConfig(handlers=[handler], level=logging.WARNING)
 
 
-class _Readable(logging.Formatter):
+class _TextLogFormatter(logging.Formatter):
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
 
@@ -176,7 +176,7 @@ class _Readable(logging.Formatter):
         return visible(masked_for_log(super().format(record)))
 
 
-class _JsonLines(logging.Formatter):
+class _JsonLogFormatter(logging.Formatter):
     @override
     def format(self, record: logging.LogRecord) -> str:
         extras = {name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES}

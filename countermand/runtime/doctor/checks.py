@@ -1,7 +1,7 @@
 """The checks of ``countermand doctor``. Each judges facts that ``facts.py`` has collected, and says what to fix.
 
-A check does no I/O, so a test can give it any installation as data. For example, a retention of one day results in
-``Finding(check="retention", status=WARNING, found="histories are kept for 1 days, ...", fix="temporal operator ...")``.
+A check does no I/O, so a test can give it any installation as data. For example, a retention of one day results in a
+warning, with the command that raises it.
 """
 
 import re
@@ -10,12 +10,12 @@ from datetime import timedelta
 from difflib import get_close_matches
 from enum import StrEnum
 
-from countermand.agents.swarm.client import queue_of_swarms
-from countermand.runtime.doctor.facts import VARIABLES, Facts, TemporalFacts
+from countermand.agents.batch.client import queue_of_batches
+from countermand.runtime.doctor.facts import VARIABLES, InstallationFacts, TemporalFacts
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
 from countermand.saga.model.errors import DECLARE_RESTORE
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.wording import counted
+from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.storage.envelope import NO_KEY
 from countermand.settings import PREFIX
@@ -26,7 +26,7 @@ MAX_CLOCK_DIFFERENCE = timedelta(seconds=30)
 LEAST_FREE_BYTES = 2**30
 
 
-class Status(StrEnum):
+class DoctorStatus(StrEnum):
     """The result of a check. Sagas run despite a warning."""
 
     OK = "ok"
@@ -34,42 +34,42 @@ class Status(StrEnum):
     ERROR = "error"
 
 
-class Finding(Frozen):
+class DoctorFinding(FrozenModel):
     """What a check found, and how to fix it."""
 
     check: str
-    status: Status
+    status: DoctorStatus
     found: str
     fix: str = ""
 
 
-def diagnose(facts: Facts) -> tuple[Finding, ...]:
+def diagnose(facts: InstallationFacts) -> tuple[DoctorFinding, ...]:
     """Run all checks. If a server can't be reached, one finding says so, and its other checks are skipped."""
-    findings: list[Finding] = []
+    findings: list[DoctorFinding] = []
     for check in _CHECKS:
         findings += check(facts)
     return tuple(findings)
 
 
-def _ok(check: str, observed: str) -> Finding:
-    return Finding(check=check, status=Status.OK, found=observed)
+def _ok(check: str, observed: str) -> DoctorFinding:
+    return DoctorFinding(check=check, status=DoctorStatus.OK, found=observed)
 
 
-def _warning(check: str, observed: str, fix: str) -> Finding:
-    return Finding(check=check, status=Status.WARNING, found=observed, fix=fix)
+def _warning(check: str, observed: str, fix: str) -> DoctorFinding:
+    return DoctorFinding(check=check, status=DoctorStatus.WARNING, found=observed, fix=fix)
 
 
-def _error(check: str, observed: str, fix: str) -> Finding:
-    return Finding(check=check, status=Status.ERROR, found=observed, fix=fix)
+def _error(check: str, observed: str, fix: str) -> DoctorFinding:
+    return DoctorFinding(check=check, status=DoctorStatus.ERROR, found=observed, fix=fix)
 
 
-def from_message(check: str, message: str) -> Finding:
+def from_message(check: str, message: str) -> DoctorFinding:
     """Turn an error message of the form ``problem: fix`` into an error finding."""
     observed, _, fix = message.partition(": ")
     return _error(check, observed, fix)
 
 
-def _settings(facts: Facts) -> Iterator[Finding]:
+def _settings(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Warn of misspelled variables. An invalid value would have stopped the command before its checks."""
     # Compare without the prefix, which would make all names look alike.
     names = [known.removeprefix(PREFIX) for known in VARIABLES]
@@ -81,12 +81,12 @@ def _settings(facts: Facts) -> Iterator[Finding]:
         yield _ok("settings", "all are valid")
 
 
-def _programs(facts: Facts) -> Iterator[Finding]:
+def _programs(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     for program in facts.programs:
         yield _ok("program", str(program))
 
 
-def _temporal(facts: Facts) -> Iterator[Finding]:
+def _temporal(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check Temporal's version, and then everything that needs a connection to it."""
     temporal = facts.temporal
     if isinstance(temporal, str):
@@ -106,7 +106,7 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
         yield _stranded(temporal.stranded)
 
 
-def _tls(temporal: TemporalFacts) -> Finding:
+def _tls(temporal: TemporalFacts) -> DoctorFinding:
     is_local = temporal.host.startswith(("localhost:", "127.", "[::1]"))
     if temporal.tls or is_local:
         return _ok("tls", "the connection to Temporal is encrypted or local")
@@ -114,7 +114,7 @@ def _tls(temporal: TemporalFacts) -> Finding:
     return _warning("tls", f"the connection to {temporal.host} is not encrypted", fix)
 
 
-def _search_attribute(temporal: TemporalFacts) -> Finding:
+def _search_attribute(temporal: TemporalFacts) -> DoctorFinding:
     if temporal.saga_state:
         return _ok("search attribute", "SagaState, SagaTenant, SagaUser, SagaFormat and SagaDigest are registered")
     return _error(
@@ -124,7 +124,7 @@ def _search_attribute(temporal: TemporalFacts) -> Finding:
     )
 
 
-def _retention(temporal: TemporalFacts) -> Finding:
+def _retention(temporal: TemporalFacts) -> DoctorFinding:
     observed = f"histories are kept for {temporal.retention / timedelta(days=1):g} days"
     if temporal.retention >= RETENTION_AT_LEAST:
         return _ok("retention", observed)
@@ -132,18 +132,18 @@ def _retention(temporal: TemporalFacts) -> Finding:
     return _warning("retention", f"{observed}, after which a lost saga can't be recovered", fix)
 
 
-def _workers(temporal: TemporalFacts) -> Finding:
+def _workers(temporal: TemporalFacts) -> DoctorFinding:
     if not temporal.unserved_queues:
         return _ok("workers", "every task queue has one")
     observed = f"none serves {', '.join(temporal.unserved_queues)}"
-    swarm_prefix = queue_of_swarms(temporal.task_queue)
-    if all(queue.startswith(swarm_prefix) for queue in temporal.unserved_queues):
+    batch_prefix = queue_of_batches(temporal.task_queue)
+    if all(queue.startswith(batch_prefix) for queue in temporal.unserved_queues):
         # Chats still work, and an installation that runs no batches needs no worker for them.
-        return _warning("workers", f"{observed}, so batches wait", "start 'countermand worker --queues swarms'")
+        return _warning("workers", f"{observed}, so batches wait", "start 'countermand worker --queues batches'")
     return _error("workers", observed, "start 'countermand worker' with the same settings")
 
 
-def _janitor(temporal: TemporalFacts) -> Finding:
+def _janitor(temporal: TemporalFacts) -> DoctorFinding:
     health = temporal.janitor
     # A janitor without a last sweep always has a problem too; the second test is for the type checker.
     if health.problem or health.last_sweep is None:
@@ -151,7 +151,7 @@ def _janitor(temporal: TemporalFacts) -> Finding:
     return _ok("janitor", f"it last swept at {health.last_sweep.isoformat(timespec='seconds')}")
 
 
-def _clock(temporal: TemporalFacts) -> Finding:
+def _clock(temporal: TemporalFacts) -> DoctorFinding:
     seconds = temporal.clock_ahead.total_seconds()
     if abs(temporal.clock_ahead) <= MAX_CLOCK_DIFFERENCE:
         return _ok("clock", "it agrees with Temporal's")
@@ -160,14 +160,14 @@ def _clock(temporal: TemporalFacts) -> Finding:
     return _error("clock", f"{observed}, so the janitor may miss lost sagas", "synchronize all machines with NTP")
 
 
-def _stuck(temporal: TemporalFacts) -> Finding:
+def _stuck(temporal: TemporalFacts) -> DoctorFinding:
     if not temporal.stuck:
         return _ok("sagas", "none is stuck")
     observed = f"without progress: {counted(len(temporal.stuck), 'workflow')}, such as {temporal.stuck[0]}"
     return _error("sagas", observed, "'countermand saga recover --status' lists all")
 
 
-def _stranded(steps: Sequence[str]) -> Finding:
+def _stranded(steps: Sequence[str]) -> DoctorFinding:
     """Report the recorded steps that this release could not undo, for example because their tool was removed."""
     if not steps:
         return _ok("release", "this code can undo the open and the newest sagas")
@@ -179,7 +179,7 @@ def _stranded(steps: Sequence[str]) -> Finding:
     return _error("release", observed, advice)
 
 
-def _rollbacks(temporal: TemporalFacts) -> Finding:
+def _rollbacks(temporal: TemporalFacts) -> DoctorFinding:
     """Report the most serious state that any unfinished rollback is in."""
     backlog = temporal.backlog
     if backlog.needs_attention:
@@ -193,7 +193,7 @@ def _rollbacks(temporal: TemporalFacts) -> Finding:
     return _ok("rollbacks", "all have finished")
 
 
-def _builds(facts: Facts) -> Iterator[Finding]:
+def _builds(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Report each build whose sagas wait for a worker. Without worker versioning, there is no finding."""
     builds = facts.temporal.builds if isinstance(facts.temporal, TemporalFacts) else None
     if builds is None:
@@ -208,7 +208,7 @@ def _builds(facts: Facts) -> Iterator[Finding]:
         yield _error("builds", observed, "start one, or move them to the current build: 'countermand upgrade adopt'")
 
 
-def _redis(facts: Facts) -> Iterator[Finding]:
+def _redis(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check the cache. An unreachable Redis is only a warning, because sagas and conversations don't depend on it.
 
     Without Redis, turns are slower, answers are not streamed, and the model rate limit applies to each process alone.
@@ -228,7 +228,7 @@ def _redis(facts: Facts) -> Iterator[Finding]:
         yield _ok("redis", observed)
 
 
-def _providers(facts: Facts) -> Iterator[Finding]:
+def _providers(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check the simulated providers, if the loaded tools have any."""
     problem = facts.simulator_problem
     if problem is None:
@@ -239,14 +239,14 @@ def _providers(facts: Facts) -> Iterator[Finding]:
         yield _ok("providers", "the simulated providers respond")
 
 
-def _keys(facts: Facts) -> Iterator[Finding]:
+def _keys(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     for path in facts.readable_keys:
         yield _error("keys", f"other users can read {path}", f"chmod 600 '{path}'")
     if not facts.readable_keys:
         yield _ok("keys", "only you can read the key files")
 
 
-def _encryption(facts: Facts) -> Iterator[Finding]:
+def _encryption(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check that this machine has the same payload key as the installation.
 
     The janitor's schedule serves as the sample: every installation has one, and its argument is an encrypted payload.
@@ -268,7 +268,7 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _old_keys(facts: Facts) -> Iterator[Finding]:
+def _old_keys(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Say whether the keys after the first can be removed, and report a key that was removed too early."""
     temporal = facts.temporal
     if isinstance(temporal, str) or temporal.key_use is None or not facts.payload_keys:
@@ -305,7 +305,7 @@ def _old_keys(facts: Facts) -> Iterator[Finding]:
         yield _ok("old keys", f"nothing needs {old} any more: remove it")
 
 
-def _audit(facts: Facts) -> Iterator[Finding]:
+def _audit(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check that this machine could write the audit log, and that no worker's appends are failing."""
     waiting = facts.temporal.backlog.audit_appends if isinstance(facts.temporal, TemporalFacts) else 0
     if facts.audit_problem:
@@ -317,7 +317,7 @@ def _audit(facts: Facts) -> Iterator[Finding]:
         yield _ok("audit log", "a worker on this machine can write it")
 
 
-def _restore(facts: Facts) -> Iterator[Finding]:
+def _restore(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Report signs that the audit log, or Temporal, was restored from a backup without that being declared."""
     if facts.lost_heads:
         # A head is the log's signed root and size. Each is published outside the database, so it survives a restore.
@@ -330,7 +330,7 @@ def _restore(facts: Facts) -> Iterator[Finding]:
         yield _error("restore", observed, DECLARE_RESTORE)
 
 
-def _disk(facts: Facts) -> Iterator[Finding]:
+def _disk(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     observed = f"{facts.free_bytes / 2**30:.1f} GiB are free in {facts.state_folder}"
     if facts.free_bytes >= LEAST_FREE_BYTES:
         yield _ok("disk", observed)
@@ -338,7 +338,7 @@ def _disk(facts: Facts) -> Iterator[Finding]:
         yield _warning("disk", observed, "free some space, or set COUNTERMAND_STATE_FOLDER to another disk")
 
 
-_CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
+_CHECKS: tuple[Callable[[InstallationFacts], Iterator[DoctorFinding]], ...] = (
     _settings,
     _programs,
     _temporal,

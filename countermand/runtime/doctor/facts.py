@@ -23,30 +23,30 @@ from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import ServedGraph, queue_of_runs
-from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cache.connection import make_client
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, key_id_of, load_cipher
-from countermand.runtime.audit_log import log_location, salts_location
 from countermand.runtime.client import connect, load_profile
-from countermand.runtime.deployment import Builds, read_builds
-from countermand.runtime.embedded import Endpoints
-from countermand.runtime.embedded.programs import Program, last_used
-from countermand.runtime.key_rotation import KeyUse, read_key_use
+from countermand.runtime.databases import log_location, salts_location
+from countermand.runtime.embedded import ServerEndpoints
+from countermand.runtime.embedded.programs import ServerBinary, last_used
+from countermand.runtime.key_rotation import KeyUsage, read_key_usage
+from countermand.runtime.worker_versioning import TaskQueueBuilds, read_builds
 from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA, read_log
 from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES, count_workers, if_found
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, count_workers, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.recovery.backup_restore import behind_their_records
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
-from countermand.saga.recovery.restore import behind_their_records
-from countermand.saga.recovery.stuck import Backlog, read_backlog, stranded_steps, stuck_workflows
+from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
 
@@ -59,10 +59,10 @@ _CHECKED_FOR_STRANDED = 100
 """How many recent sagas are checked for steps that can't be undone. ``countermand upgrade check`` reads all."""
 
 
-# Every environment variable that Countermand reads. docs/reference/settings.md is generated from it.
+# The ``COUNTERMAND_*`` environment variables. docs/reference/settings.md is generated from them.
 
 
-class Variable(Frozen):
+class EnvironmentVariable(FrozenModel):
     """A variable. ``default`` is the value in effect if it is not set, empty if there is none."""
 
     default: str
@@ -70,43 +70,47 @@ class Variable(Frozen):
 
 
 _NOT_SETTINGS = {
-    "PAYLOAD_KEY": Variable(
+    "PAYLOAD_KEY": EnvironmentVariable(
         default="the state folder's `payload.key`",
         purpose="Keys that encrypt what Temporal and Redis store, the newest first.",
     ),
-    "AUDIT_KEY": Variable(
+    "AUDIT_KEY": EnvironmentVariable(
         default="the state folder's `audit.key`", purpose="The key that signs the audit log, Ed25519 in PEM."
     ),
-    "TOKEN": Variable(default="", purpose="An operator's bearer token for `cache serve` over HTTP."),
-    "OIDC_CLIENT_SECRET": Variable(default="", purpose="The page's client secret at the OpenID Connect provider."),
-    "SESSION_KEY": Variable(
+    "TOKEN": EnvironmentVariable(default="", purpose="An operator's bearer token for `cache serve` over HTTP."),
+    "OIDC_CLIENT_SECRET": EnvironmentVariable(
+        default="", purpose="The page's client secret at the OpenID Connect provider."
+    ),
+    "SESSION_KEY": EnvironmentVariable(
         default="the state folder's `access.key`", purpose="Signs the page's cookies; the same for all its replicas."
     ),
-    "CODEC_TOKEN": Variable(default="", purpose="The token of the server `admin codec`."),
-    "WORLD_TOKEN": Variable(default="", purpose="The token of the simulated providers."),
-    "SECRETS_FOLDER": Variable(
+    "CODEC_TOKEN": EnvironmentVariable(default="", purpose="The token of the server `admin codec`."),
+    "WORLD_TOKEN": EnvironmentVariable(default="", purpose="The token of the simulated providers."),
+    "SECRETS_FOLDER": EnvironmentVariable(
         default="", purpose="A folder of secrets: each file is a variable, with the file's name and content."
     ),
-    "SANDBOX_KERNEL": Variable(
+    "SANDBOX_KERNEL": EnvironmentVariable(
         default="`/boot/vmlinuz-*-cloud-amd64`", purpose="The Linux kernel of the sandbox `vm`, readable by all users."
     ),
-    "MODEL_TIMEOUT": Variable(default="`120`", purpose="Seconds until a silent model provider counts as failed."),
-    "MODEL_WINDOW": Variable(
+    "MODEL_TIMEOUT": EnvironmentVariable(
+        default="`120`", purpose="Seconds until a silent model provider counts as failed."
+    ),
+    "MODEL_WINDOW": EnvironmentVariable(
         default="by the model's profile", purpose="The tokens that a request to a model may have."
     ),
-    "TEST_FOLDER": Variable(
+    "TEST_FOLDER": EnvironmentVariable(
         default="", purpose="Set by the pytest plugin: use only embedded servers in this folder, whatever else is set."
     ),
-    "MODEL_FOLDER": Variable(default="", purpose="A folder whose scripts every workflow may use as models."),
-    "ALLOW_MODEL_REQUESTS": Variable(default="`1`", purpose="`0` blocks requests to real models."),
-    "DEBUG": Variable(default="", purpose="`1` shows the traceback of unexpected errors."),
+    "MODEL_FOLDER": EnvironmentVariable(default="", purpose="A folder whose scripts every workflow may use as models."),
+    "ALLOW_MODEL_REQUESTS": EnvironmentVariable(default="`1`", purpose="`0` blocks requests to real models."),
+    "DEBUG": EnvironmentVariable(default="", purpose="`1` shows the traceback of unexpected errors."),
 }
 """The variables that are not fields of ``Settings``: secrets, and values read where no settings are available."""
 
 
-def _variables() -> dict[str, Variable]:
+def _variables() -> dict[str, EnvironmentVariable]:
     """Describe the variable of each field of ``Settings``, followed by the variables that are not settings."""
-    by_name: dict[str, Variable] = {}
+    by_name: dict[str, EnvironmentVariable] = {}
     for name, field in Settings.model_fields.items():
         if name == "state_folder":
             # This default is computed on each machine.
@@ -116,7 +120,7 @@ def _variables() -> dict[str, Variable]:
         else:
             default = str(field.default)
         as_code = f"`{default}`" if default else ""
-        by_name[PREFIX + name.upper()] = Variable(default=as_code, purpose=field.description or "")
+        by_name[PREFIX + name.upper()] = EnvironmentVariable(default=as_code, purpose=field.description or "")
 
     for name, variable in _NOT_SETTINGS.items():
         by_name[PREFIX + name] = variable
@@ -132,7 +136,7 @@ def unknown_variables() -> tuple[str, ...]:
     return tuple(sorted(name for name in os.environ if name.startswith(PREFIX) and name not in VARIABLES))
 
 
-class TemporalFacts(Frozen):
+class TemporalFacts(FrozenModel):
     """A reachable Temporal server and its namespace.
 
     Attributes:
@@ -166,15 +170,15 @@ class TemporalFacts(Frozen):
     janitor_key: str = ""
     clock_ahead: timedelta = timedelta()
     unserved_queues: tuple[str, ...] = ()
-    builds: Builds | None = None
+    builds: TaskQueueBuilds | None = None
     stuck: tuple[str, ...] = ()
-    backlog: Backlog = Backlog()
+    backlog: SagaBacklog = SagaBacklog()
     behind_records: tuple[str, ...] = ()
     stranded: tuple[str, ...] | None = None
-    key_use: KeyUse | None = None
+    key_use: KeyUsage | None = None
 
 
-class RedisFacts(Frozen):
+class RedisFacts(FrozenModel):
     """A reachable Redis. ``memory_limit`` is in bytes, 0 for none; ``policy`` is what happens at the limit."""
 
     url: str
@@ -183,7 +187,7 @@ class RedisFacts(Frozen):
     policy: str
 
 
-class Facts(Frozen):
+class InstallationFacts(FrozenModel):
     """An installation as seen from this machine.
 
     Attributes:
@@ -202,7 +206,7 @@ class Facts(Frozen):
     """
 
     embedded: bool
-    programs: tuple[Program, ...] = ()
+    programs: tuple[ServerBinary, ...] = ()
     temporal: TemporalFacts | str
     redis: RedisFacts | str
     state_folder: str
@@ -218,7 +222,7 @@ class Facts(Frozen):
 # Collects the facts: asks the servers, and looks at this machine.
 
 
-class Release(NamedTuple):
+class LocalReleaseFacts(NamedTuple):
     """The user's code on this machine.
 
     Attributes:
@@ -234,10 +238,10 @@ class Release(NamedTuple):
     application_queue: str | None = None
 
 
-async def collect(settings: Settings, endpoints: Endpoints, release: Release) -> Facts:
+async def collect(settings: Settings, endpoints: ServerEndpoints, release: LocalReleaseFacts) -> InstallationFacts:
     """Gather the facts about the servers, this machine and its code."""
     cipher = load_cipher(settings.state_folder)
-    return Facts(
+    return InstallationFacts(
         embedded=endpoints.embedded,
         programs=_programs(settings) if endpoints.embedded else (),
         temporal=await _temporal(settings, endpoints, release),
@@ -253,14 +257,14 @@ async def collect(settings: Settings, endpoints: Endpoints, release: Release) ->
     )
 
 
-def _programs(settings: Settings) -> tuple[Program, ...]:
+def _programs(settings: Settings) -> tuple[ServerBinary, ...]:
     """Return the programs that last ran the embedded servers. Valkey is left out if the user has configured a Redis."""
     servers = ["temporal"] if "redis_url" in settings.configured_urls else ["temporal", "valkey"]
     programs = [last_used(settings.state_folder, server) for server in servers]
     return tuple(program for program in programs if program)
 
 
-async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) -> TemporalFacts | str:
+async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: LocalReleaseFacts) -> TemporalFacts | str:
     """Return the facts about Temporal, or the reason why it can't be used."""
     try:
         client = await connect(endpoints, settings=settings, tools=release.tools)
@@ -288,14 +292,14 @@ async def _temporal(settings: Settings, endpoints: Endpoints, release: Release) 
         builds=await read_builds(client, release.application_queue or endpoints.task_queue),
         # The next four list sagas by their search attributes, which fails unless those are registered.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
-        backlog=await read_backlog(client) if registered else Backlog(),
+        backlog=await read_backlog(client) if registered else SagaBacklog(),
         behind_records=await _behind_records(client) if registered else (),
         stranded=await _stranded(client, release) if registered else None,
-        key_use=await _key_use(client, settings),
+        key_use=await _key_usage(client, settings),
     )
 
 
-async def _stranded(client: Client, release: Release) -> tuple[str, ...] | None:
+async def _stranded(client: Client, release: LocalReleaseFacts) -> tuple[str, ...] | None:
     """Describe the recorded steps that this machine's tools could not undo; None if the steps can't be read."""
     # Other checks report a database or a key that can't be used.
     with suppress(AuditError, EncryptionError):
@@ -304,10 +308,10 @@ async def _stranded(client: Client, release: Release) -> tuple[str, ...] | None:
     return None
 
 
-async def _key_use(client: Client, settings: Settings) -> KeyUse | None:
+async def _key_usage(client: Client, settings: Settings) -> KeyUsage | None:
     # Another check reports a database that can't be used.
     with suppress(AuditError):
-        return await read_key_use(client, settings)
+        return await read_key_usage(client, settings)
     return None
 
 
@@ -353,17 +357,17 @@ def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None)
     """Return the queues that workers should serve (see ``runtime/worker.py``), each with the kind of its tasks."""
     workflows = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW
     activities = TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
-    swarms = queue_of_swarms(task_queue)
+    batches = queue_of_batches(task_queue)
 
-    queues = {task_queue: workflows, swarms: workflows}
+    queues = {task_queue: workflows, batches: workflows}
     if graph is not None and graph.task_queue is not None:
         # The user's own graph, whose turns run on the queue of its application.
         queues[graph.task_queue] = workflows
         queues[queue_of_runs(graph.task_queue, graph.name)] = activities
     if toolset_graph := tools_of(client).graph_name:
-        # The graph that the loaded tools name, as the demo's do. It runs for chats and for swarms.
+        # The graph that the loaded tools name, as the demo's do. It runs for chats and for batches.
         queues[queue_of_runs(task_queue, toolset_graph)] = activities
-        queues[queue_of_runs(swarms, toolset_graph)] = activities
+        queues[queue_of_runs(batches, toolset_graph)] = activities
     return queues
 
 
@@ -389,7 +393,7 @@ async def _redis(url: str) -> RedisFacts | str:
     )
 
 
-async def _simulator_problem(toolset: Toolset, endpoints: Endpoints) -> str | None:
+async def _simulator_problem(toolset: Toolset, endpoints: ServerEndpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
     # A simulator stands in for the providers of a toolset's own graph, such as the demo's. It is not in use if the
     # settings name another graph, or if no simulator (``world``) is installed.

@@ -2,7 +2,7 @@
 
 Say that you run ``countermand chat`` in one terminal and ``countermand saga list`` in another. The first command finds
 no supervisor at the state folder's socket, and starts one (``supervisor.py``). The second finds it there. Each command
-gets the servers' addresses as the reply, and keeps its connection open as a *lease*. The supervisor stops the servers
+gets the servers' addresses as the reply, and keeps its connection open as a lease. The supervisor stops the servers
 some seconds after the last lease has closed, which also happens when a command is killed.
 """
 
@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from countermand.runtime.embedded.endpoints import (
-    EmbeddedError,
-    Endpoints,
+    EmbeddedServerError,
+    ServerEndpoints,
     SupervisorReply,
     make_folder,
     socket_path,
@@ -36,7 +36,7 @@ _spawned: list[subprocess.Popen[bytes]] = []
 
 
 @dataclass(frozen=True)
-class Lease:
+class SupervisorLease:
     """An open connection to a supervisor. The servers keep running while it is open.
 
     Attributes:
@@ -49,7 +49,9 @@ class Lease:
 
 
 @asynccontextmanager
-async def use_servers(settings: Settings, *, notify: Callable[[str], None] | None = None) -> AsyncGenerator[Endpoints]:
+async def use_servers(
+    settings: Settings, *, notify: Callable[[str], None] | None = None
+) -> AsyncGenerator[ServerEndpoints]:
     """Provide the servers while the body runs.
 
     All commands with the same state folder share its embedded servers. They are started if necessary, and stop a few
@@ -60,10 +62,10 @@ async def use_servers(settings: Settings, *, notify: Callable[[str], None] | Non
         notify: Called with a line of text before servers are started, which takes some seconds.
 
     Raises:
-        EmbeddedError: The servers could not be started.
+        EmbeddedServerError: The servers could not be started.
     """
     if not settings.embedded:
-        yield Endpoints(
+        yield ServerEndpoints(
             temporal_host=settings.temporal_host,
             namespace=settings.namespace,
             task_queue=settings.task_queue,
@@ -100,11 +102,11 @@ async def simulator_url(*, start: bool = False) -> AsyncGenerator[str]:
         yield settings.world_url
 
 
-async def find_servers(folder: Path) -> Lease | None:
+async def find_servers(folder: Path) -> SupervisorLease | None:
     """A lease on the folder's servers, or None if none run. Waits for servers that are starting or stopping.
 
     Raises:
-        EmbeddedError: The supervisor does not respond, or the folder can't be used.
+        EmbeddedServerError: The supervisor does not respond, or the folder can't be used.
     """
     await asyncio.to_thread(make_folder, folder)
     try:
@@ -117,18 +119,18 @@ async def find_servers(folder: Path) -> Lease | None:
                     return None
                 await asyncio.sleep(_POLL)
     except TimeoutError as error:
-        raise EmbeddedError(
+        raise EmbeddedServerError(
             f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not respond: see {folder / 'logs'}, "
             "then terminate it"
         ) from error
 
 
-async def _request_lease(folder: Path) -> Lease | None:
+async def _request_lease(folder: Path) -> SupervisorLease | None:
     """Connect to the folder's supervisor and read its reply. Returns None if there is no socket, or no reply."""
     with suppress(FileNotFoundError, ConnectionError):
         reader, writer = await asyncio.open_unix_connection(socket_path(folder))
         if line := await reader.readline():
-            return Lease(SupervisorReply.model_validate_json(line), writer)
+            return SupervisorLease(SupervisorReply.model_validate_json(line), writer)
         writer.close()
     return None
 
@@ -137,24 +139,26 @@ async def wait_until_stopped(folder: Path) -> None:
     """Wait until the folder's supervisor and its servers have ended.
 
     Raises:
-        EmbeddedError: They do not end in time.
+        EmbeddedServerError: They do not end in time.
     """
     try:
         async with asyncio.timeout(_DEADLINE):
             while supervisor_pid(folder) is not None:  # noqa: ASYNC110 - a lock file sends no event
                 await asyncio.sleep(_POLL)
     except TimeoutError as error:
-        raise EmbeddedError(f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not stop") from error
+        raise EmbeddedServerError(
+            f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not stop"
+        ) from error
 
 
-async def _start(settings: Settings) -> Lease:
+async def _start(settings: Settings) -> SupervisorLease:
     """Start a supervisor, and return a lease on it, or on one that another command has started at the same time."""
     folder = settings.state_folder
     supervisor = await asyncio.to_thread(_spawn, settings)
     while (lease := await find_servers(folder)) is None:
         exit_code = supervisor.poll()
         if exit_code:
-            raise EmbeddedError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")
+            raise EmbeddedServerError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")
         if exit_code == 0:
             # Ours exited because another supervisor had the folder, and that one has now ended too.
             supervisor = await asyncio.to_thread(_spawn, settings)
@@ -183,17 +187,17 @@ def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
     return process
 
 
-def _endpoints_from(reply: SupervisorReply, settings: Settings) -> Endpoints:
-    """Return the reply's endpoints with configured URLs applied. Raises ``EmbeddedError`` on failure or a mismatch."""
+def _endpoints_from(reply: SupervisorReply, settings: Settings) -> ServerEndpoints:
+    """Apply configured URLs to the reply's endpoints. Raises ``EmbeddedServerError`` on a failure or mismatch."""
     embedded = reply.endpoints
     if embedded is None:
-        raise EmbeddedError(reply.error)
+        raise EmbeddedServerError(reply.error)
     for name, served, requested in (
         ("namespace", embedded.namespace, settings.namespace),
         ("task queue", embedded.task_queue, settings.task_queue),
     ):
         if served != requested:
-            raise EmbeddedError(
+            raise EmbeddedServerError(
                 f"the embedded servers use the {name} {served!r}, not {requested!r}: stop them first (countermand down)"
             )
     return embedded.model_copy(update=settings.configured_urls)

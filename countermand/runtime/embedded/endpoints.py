@@ -13,7 +13,7 @@ from pydantic import Field
 
 from countermand._files import make_private_folder
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 
 _LONGEST_SOCKET = 100
 """A Unix socket's path is limited to 104 bytes on macOS and 108 on Linux, including the final zero byte."""
@@ -22,7 +22,7 @@ _GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
 
 
-class Endpoints(Frozen):
+class ServerEndpoints(FrozenModel):
     """The addresses that a command uses.
 
     Attributes:
@@ -44,20 +44,20 @@ class Endpoints(Frozen):
     embedded: bool = False
 
 
-class SupervisorReply(Frozen):
+class SupervisorReply(FrozenModel):
     """A supervisor's reply to a client: the endpoints once all servers are healthy, or an error in one line."""
 
     pid: int
     logs: str
-    endpoints: Endpoints | None = None
+    endpoints: ServerEndpoints | None = None
     error: str = ""
 
 
-class EmbeddedError(CountermandError):
+class EmbeddedServerError(CountermandError):
     """An embedded server could not be started or reached."""
 
 
-class ServersRunning(EmbeddedError):
+class ServersAlreadyRunning(EmbeddedServerError):
     """Another process is using the state folder's servers."""
 
 
@@ -68,24 +68,24 @@ def make_folder(folder: Path) -> None:
     """Create the state folder and its log folder. Other users lose access to them, even if the folder existed.
 
     Raises:
-        EmbeddedError: It can't be created, is not writable, or belongs to another user.
+        EmbeddedServerError: It can't be created, is not writable, or belongs to another user.
     """
     try:
         make_private_folder(folder)
         status = folder.stat()
         if status.st_uid != os.getuid():
-            raise EmbeddedError(
+            raise EmbeddedServerError(
                 f"the state folder {folder} belongs to another user: set COUNTERMAND_STATE_FOLDER to your own folder"
             )
         if status.st_mode & _GROUP_AND_OTHERS:
             folder.chmod(status.st_mode & 0o700)
         (folder / "logs").mkdir(exist_ok=True, mode=0o700)
     except OSError as error:
-        raise EmbeddedError(
+        raise EmbeddedServerError(
             f"can't create the state folder {folder} ({error.strerror}): set COUNTERMAND_STATE_FOLDER to another folder"
         ) from error
     if not os.access(folder, os.W_OK | os.X_OK):
-        raise EmbeddedError(
+        raise EmbeddedServerError(
             f"the state folder {folder} is not writable: set COUNTERMAND_STATE_FOLDER to another folder"
         )
 
@@ -124,11 +124,11 @@ def make_socket_folder(path: Path) -> None:
     """Create the socket's folder, accessible only to this user.
 
     Raises:
-        EmbeddedError: It exists and belongs to another user.
+        EmbeddedServerError: It exists and belongs to another user.
     """
     path.parent.mkdir(exist_ok=True, mode=0o700)
     if path.parent.stat().st_uid != os.getuid():
-        raise EmbeddedError(
+        raise EmbeddedServerError(
             f"the socket folder {path.parent} belongs to another user: set COUNTERMAND_STATE_FOLDER to a shorter "
             "path, so that the socket can be kept there"
         )

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Literal
 
 from countermand._imports import install_command
-from countermand.runtime.embedded.endpoints import EmbeddedError
-from countermand.saga.model.types import Frozen
+from countermand.runtime.embedded.endpoints import EmbeddedServerError
+from countermand.saga.model.types import FrozenModel
 
 OLDEST_TEMPORAL = (1, 28)
 """The first server on which update-with-start, which starts a conversation, is generally available."""
@@ -30,7 +30,7 @@ _SCRIPTS = Path(sys.executable).parent
 _CONDA_FORGE = Path(sys.prefix) / "programs" / "bin"
 
 
-class Program(Frozen):
+class ServerBinary(FrozenModel):
     """An installed program. ``version`` is the major and minor version of its server."""
 
     path: Path
@@ -42,7 +42,7 @@ class Program(Frozen):
 
 
 @dataclass(frozen=True)
-class _Requirement:
+class _BinaryRequirement:
     """What program a server needs.
 
     Attributes:
@@ -59,18 +59,18 @@ class _Requirement:
 
 
 # The server's version, not the command line's: conda-forge's build calls itself 0.0.0-DEV.
-_TEMPORAL = _Requirement(("temporal",), r"[Ss]erver (\d+)\.(\d+)", OLDEST_TEMPORAL)
-_VALKEY = _Requirement(("valkey-server", "redis-server"), r"v=(\d+)\.(\d+)", OLDEST_REDIS)
+_TEMPORAL = _BinaryRequirement(("temporal",), r"[Ss]erver (\d+)\.(\d+)", OLDEST_TEMPORAL)
+_VALKEY = _BinaryRequirement(("valkey-server", "redis-server"), r"v=(\d+)\.(\d+)", OLDEST_REDIS)
 
 
-def find_temporal(state_folder: Path | None = None) -> Program:
+def find_temporal(state_folder: Path | None = None) -> ServerBinary:
     """Find Temporal's command line, which contains the dev server.
 
     Args:
         state_folder: The folder whose database it will open. A server must not open that of a newer one.
 
     Raises:
-        EmbeddedError: No program is new enough.
+        EmbeddedServerError: No program is new enough.
     """
     requirement = _TEMPORAL
     previous = last_used(state_folder, "temporal") if state_folder else None
@@ -79,16 +79,16 @@ def find_temporal(state_folder: Path | None = None) -> Program:
     return _choose(requirement, _SCRIPTS / "temporal")
 
 
-def find_valkey() -> Program:
+def find_valkey() -> ServerBinary:
     """Find Valkey's server, or else that of Redis.
 
     Raises:
-        EmbeddedError: No program is new enough.
+        EmbeddedServerError: No program is new enough.
     """
     return _choose(_VALKEY, _valkey_from_wheel())
 
 
-def record_use(state_folder: Path, server: str, program: Program) -> None:
+def record_use(state_folder: Path, server: str, program: ServerBinary) -> None:
     """Record which program runs a server of a state folder."""
     # Write and then rename, so that a reader never sees half a file.
     draft = state_folder / f"{server}-program.tmp"
@@ -96,24 +96,24 @@ def record_use(state_folder: Path, server: str, program: Program) -> None:
     draft.replace(draft.with_suffix(".json"))
 
 
-def last_used(state_folder: Path, server: str) -> Program | None:
+def last_used(state_folder: Path, server: str) -> ServerBinary | None:
     """The program that runs, or last ran, a server of a state folder."""
     record = state_folder / f"{server}-program.json"
-    return Program.model_validate_json(record.read_bytes()) if record.exists() else None
+    return ServerBinary.model_validate_json(record.read_bytes()) if record.exists() else None
 
 
-def _choose(requirement: _Requirement, from_wheel: Path | None) -> Program:
+def _choose(requirement: _BinaryRequirement, from_wheel: Path | None) -> ServerBinary:
     """Return the first candidate that is new enough. The error for none lists each candidate with its version."""
     rejected: list[str] = []
     for path, origin in _candidates(requirement.names, from_wheel):
         version = _version(path, requirement.version_pattern)
         if version and version >= requirement.oldest:
-            return Program(path=path, version=version, origin=origin)
+            return ServerBinary(path=path, version=version, origin=origin)
         rejected.append(f"{path} has {_dotted(version)}" if version else f"{path} reports no version")
 
     names = " or ".join(requirement.names)
     found = ", ".join(rejected) or "none is installed"
-    raise EmbeddedError(
+    raise EmbeddedServerError(
         f"{names} with server version {_dotted(requirement.oldest)} or newer is required{requirement.reason} "
         f"({found}): put one on PATH, or run: {install_command('embedded')}"
     )

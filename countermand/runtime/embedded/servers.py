@@ -1,7 +1,7 @@
 """The embedded servers: the command and the health check of each.
 
-They are Temporal, Valkey (a Redis), two workers, and the *world*: a server that simulates the providers which a demo's
-tools call. The world exists only if a package such as the order desk example is installed.
+They are Temporal, Valkey (a Redis), two workers, and the ``world`` server, which simulates a demo's providers. That one
+runs only if a package such as the order desk example is installed.
 """
 
 import asyncio
@@ -24,16 +24,16 @@ from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import (
-    EmbeddedError,
-    Endpoints,
-    ServersRunning,
+    EmbeddedServerError,
+    ServerEndpoints,
+    ServersAlreadyRunning,
     lock_folder,
     make_folder,
     write_private,
 )
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
-from countermand.saga.model.types import Frozen, SagaOptions
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.model.types import FrozenModel, SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes
 from countermand.saga.storage.envelope import Cipher
@@ -64,7 +64,7 @@ _UI_FETCHES_NEWS = (1, 32)
 """The first server version whose program is known to accept ``--ui-disable-news-fetch``."""
 
 LOW_PRIORITY = ("nice", "-n", "10")
-"""Runs the swarms' worker at low priority. docs/concepts/performance.md shows how this speeds up chats."""
+"""Runs the batches' worker at low priority. docs/concepts/performance.md shows how this speeds up chats."""
 
 _COUNTERMAND = (sys.executable, "-m", "countermand")
 
@@ -76,7 +76,7 @@ READY_PREFIX = "ready: "
 
 
 @dataclass(eq=False)
-class Server:
+class EmbeddedServer:
     """A server and its process.
 
     Attributes:
@@ -101,7 +101,7 @@ class Server:
         """Start the server in a process group.
 
         Raises:
-            EmbeddedError: The program is not installed.
+            EmbeddedServerError: The program is not installed.
         """
         with self.log.open("ab") as log:
             self.log_start = log.tell()
@@ -115,25 +115,25 @@ class Server:
                     process_group=group,
                 )
             except FileNotFoundError as error:
-                raise EmbeddedError(f"{self.name} can't start: install {self.command[0]}") from error
+                raise EmbeddedServerError(f"{self.name} can't start: install {self.command[0]}") from error
 
     async def wait_healthy(self) -> None:
         """Wait until the server is healthy.
 
         Raises:
-            EmbeddedError: It exited or does not respond.
+            EmbeddedServerError: It exited or does not respond.
         """
         deadline = asyncio.get_running_loop().time() + START_DEADLINE
         while asyncio.get_running_loop().time() < deadline:
             if self.process is None or self.process.returncode is not None:
                 lines = self.output().strip().splitlines()
                 last_line = lines[-1][:300] if lines else "no output"
-                raise EmbeddedError(f"{self.name} exited on start: {last_line} (log: {self.log})")
+                raise EmbeddedServerError(f"{self.name} exited on start: {last_line} (log: {self.log})")
             with suppress(Exception):
                 if await self.healthy():
                     return
             await asyncio.sleep(0.03)
-        raise EmbeddedError(f"{self.name} did not respond within {START_DEADLINE:.0f} s (log: {self.log})")
+        raise EmbeddedServerError(f"{self.name} did not respond within {START_DEADLINE:.0f} s (log: {self.log})")
 
     async def stop(self) -> None:
         """Stop the server; kill it if it does not stop in time."""
@@ -180,11 +180,11 @@ def watched_group(*inherited: int) -> Generator[int]:
 
 
 @asynccontextmanager
-async def run_servers(*servers: Server) -> AsyncGenerator[int]:
+async def run_servers(*servers: EmbeddedServer) -> AsyncGenerator[int]:
     """Run servers in a watched process group until the context exits; yields the group's id once all are healthy.
 
     Raises:
-        EmbeddedError: A server exited or does not respond.
+        EmbeddedServerError: A server exited or does not respond.
     """
     with watched_group() as group:
         async with AsyncExitStack() as stack:
@@ -202,7 +202,7 @@ def _clean_environment() -> dict[str, str]:
     return {**kept, "TEMPORAL_CONFIG_FILE": os.devnull}
 
 
-class Ports(Frozen):
+class ServerPorts(FrozenModel):
     """The ports to serve on; 0 selects a free one. Temporal's web UI runs only if it is given a port."""
 
     temporal: int = Field(default=0, ge=0, le=65535)
@@ -210,17 +210,17 @@ class Ports(Frozen):
     redis: int = Field(default=0, ge=0, le=65535)
     world: int = Field(default=0, ge=0, le=65535)
 
-    def with_free_ports(self) -> "Ports":
+    def with_free_ports(self) -> "ServerPorts":
         """The ports with every 0 replaced by a free port.
 
         Raises:
-            EmbeddedError: A requested port is in use.
+            EmbeddedServerError: A requested port is in use.
         """
         with self.reserved() as ports:
             return ports
 
     @contextmanager
-    def reserved(self) -> Generator["Ports"]:
+    def reserved(self) -> Generator["ServerPorts"]:
         """Choose free ports like ``with_free_ports``, and keep other programs from getting them meanwhile."""
         self._check_distinct()
         with ExitStack() as held:
@@ -232,14 +232,16 @@ class Ports(Frozen):
             if sys.platform != "linux":
                 # Elsewhere, a server can't listen on a port that another socket is bound to.
                 held.close()
-            yield Ports(**chosen)
+            yield ServerPorts(**chosen)
 
     def _check_distinct(self) -> None:
         """Refuse a port that two servers request. Binding would not detect that, because of SO_REUSEADDR."""
         requested: set[int] = set()
         for name, port in self:
             if port in requested:
-                raise EmbeddedError(f"--{name}-port: port {port} is not available (requested twice): choose another")
+                raise EmbeddedServerError(
+                    f"--{name}-port: port {port} is not available (requested twice): choose another"
+                )
             if port:
                 requested.add(port)
 
@@ -252,13 +254,13 @@ def _bound(name: str, port: int) -> Generator[int]:
         try:
             holder.bind(("127.0.0.1", port))
         except OSError as error:
-            raise EmbeddedError(
+            raise EmbeddedServerError(
                 f"--{name}-port: port {port} is not available ({error.strerror}): choose another"
             ) from error
         yield holder.getsockname()[1]
 
 
-def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoints:
+def endpoints_of(settings: Settings, ports: ServerPorts, secret: str = "") -> ServerEndpoints:
     """The endpoints of servers on these ports; configured addresses take precedence.
 
     Args:
@@ -267,7 +269,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
         secret: The password of Valkey and of the simulated providers, if they have one.
     """
     credentials = f":{secret}@" if secret else ""
-    embedded = Endpoints(
+    embedded = ServerEndpoints(
         temporal_host=f"127.0.0.1:{ports.temporal}",
         temporal_ui=f"http://127.0.0.1:{ports.ui}" if ports.ui else None,
         namespace=settings.namespace,
@@ -279,8 +281,8 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
     return embedded.model_copy(update=settings.configured_urls)
 
 
-def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
-    """Return the ``Server`` for Temporal's dev server, which keeps its state in the folder's ``temporal.db``."""
+def temporal(settings: Settings, ports: ServerPorts, folder: Path) -> EmbeddedServer:
+    """Configure Temporal's dev server, which keeps its state in the folder's ``temporal.db``."""
     program = find_temporal(folder)
     record_use(folder, "temporal", program)
 
@@ -311,29 +313,29 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
 
     # The server's heap is small, so Go's default of 100 makes it spend a fifth of its time on collecting garbage.
     environment = {"GOGC": os.environ.get("GOGC", "200")}
-    return Server("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
+    return EmbeddedServer("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
 
 
 @asynccontextmanager
-async def temporal_alone(settings: Settings) -> AsyncGenerator[Endpoints]:
+async def temporal_alone(settings: Settings) -> AsyncGenerator[ServerEndpoints]:
     """Run the state folder's Temporal without workers, and keep other commands from starting them meanwhile.
 
     Raises:
-        ServersRunning: The servers are running.
+        ServersAlreadyRunning: The servers are running.
     """
     folder = settings.state_folder
     await asyncio.to_thread(make_folder, folder)
     with lock_folder(folder) as lock:
         if lock is None:
-            raise ServersRunning(
+            raise ServersAlreadyRunning(
                 "the embedded servers and their workers are running: stop them first (countermand down)"
             )
-        with Ports().reserved() as ports:
+        with ServerPorts().reserved() as ports:
             async with run_servers(temporal(settings, ports, folder)):
                 yield endpoints_of(settings, ports)
 
 
-async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) -> None:
+async def prepare_namespace(endpoints: ServerEndpoints, cipher: Cipher | None = None) -> None:
     """Set a new namespace's retention, which is 24 hours by default, and create the janitor's schedule."""
     client = await Client.connect(
         endpoints.temporal_host,
@@ -349,8 +351,8 @@ async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) 
     await schedule_janitor(client, SagaOptions(), task_queue=endpoints.task_queue)
 
 
-def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """Return the ``Server`` for Valkey. It has no persistence, since the cache can always be rebuilt."""
+def valkey(ports: ServerPorts, folder: Path, secret: str = "") -> EmbeddedServer:
+    """Configure Valkey. It has no persistence, since the cache can always be rebuilt."""
     program = find_valkey()
     record_use(folder, "valkey", program)
     # The password is passed in a file, because every user of the machine can read the arguments of processes.
@@ -361,7 +363,7 @@ def valkey(ports: Ports, folder: Path, secret: str = "") -> Server:
         async with Redis(host="127.0.0.1", port=ports.redis, password=secret or None, socket_timeout=1) as client:
             return bool(await client.ping())
 
-    return Server("valkey", command, healthy, folder / "logs" / "valkey.log")
+    return EmbeddedServer("valkey", command, healthy, folder / "logs" / "valkey.log")
 
 
 def has_world() -> bool:
@@ -369,8 +371,8 @@ def has_world() -> bool:
     return bool(entry_points(group="countermand.commands", name="world"))
 
 
-def world(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """Return the ``Server`` for an installed package's simulated providers, which keep their state in ``world.db``."""
+def world(ports: ServerPorts, folder: Path, secret: str = "") -> EmbeddedServer:
+    """Configure an installed package's simulated providers, which keep their state in ``world.db``."""
     command = [*_COUNTERMAND, "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
 
     async def healthy() -> bool:
@@ -379,29 +381,29 @@ def world(ports: Ports, folder: Path, secret: str = "") -> Server:
             writer.write(f"GET /healthz HTTP/1.0\r\nHost: 127.0.0.1:{ports.world}\r\n\r\n".encode())
             return b" 200 " in await asyncio.wait_for(reader.readline(), timeout=5)
 
-    return Server("world", command, healthy, folder / "logs" / "world.log", {WORLD_TOKEN: secret})
+    return EmbeddedServer("world", command, healthy, folder / "logs" / "world.log", {WORLD_TOKEN: secret})
 
 
-def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queues = "all") -> Server:
-    """Return the ``Server`` for a worker process that connects to these endpoints."""
+def worker(settings: Settings, endpoints: ServerEndpoints, folder: Path, queues: Queues = "all") -> EmbeddedServer:
+    """Configure a worker process that connects to these endpoints."""
 
     async def healthy() -> bool:
         return READY_PREFIX in server.output()
 
-    name = "swarm-worker" if queues == "swarms" else "worker"
-    priority = LOW_PRIORITY if queues == "swarms" else ()
+    name = "batch-worker" if queues == "batches" else "worker"
+    priority = LOW_PRIORITY if queues == "batches" else ()
     # --no-project: this worker outlives the command that has started it, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
 
     # The worker gets the servers' addresses as its settings. Without them, it would connect to the supervisor as any
     # command does, and that connection would keep the servers running forever.
     overrides = endpoints.model_dump(exclude={"temporal_ui", "embedded"})
-    # The worker must finish draining before ``Server.stop`` kills it.
+    # The worker must finish draining before ``EmbeddedServer.stop`` kills it.
     overrides["drain_seconds"] = min(settings.drain_seconds, STOP_DEADLINE - 2)
     if os.environ.get(TEST_FOLDER):
         # Under pytest, settings ignore the address of any server that is not marked as a test server.
         overrides["test_server"] = True
     environment = settings.model_copy(update=overrides).environment
 
-    server = Server(name, command, healthy, folder / "logs" / f"{name}.log", environment)
+    server = EmbeddedServer(name, command, healthy, folder / "logs" / f"{name}.log", environment)
     return server

@@ -16,8 +16,8 @@ from countermand.payloads.encryption import KEY_FILE as PAYLOAD_KEY_FILE
 from countermand.payloads.encryption import load_cipher, new_key
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import (
-    EmbeddedError,
-    Endpoints,
+    EmbeddedServerError,
+    ServerEndpoints,
     SupervisorReply,
     access_secret,
     lock_folder,
@@ -26,7 +26,7 @@ from countermand.runtime.embedded.endpoints import (
     socket_path,
     write_private,
 )
-from countermand.runtime.embedded.servers import Server, watched_group
+from countermand.runtime.embedded.servers import EmbeddedServer, watched_group
 from countermand.saga.audit.keys import KEY_FILE, create_development_key
 from countermand.settings import Settings
 
@@ -45,7 +45,7 @@ _STABLE_AFTER = 30.0
 log = logging.getLogger(__name__)
 
 
-class Supervisor:
+class ServerSupervisor:
     """Starts, restarts and stops the servers, and reports their addresses to clients.
 
     Args:
@@ -56,7 +56,12 @@ class Supervisor:
     """
 
     def __init__(
-        self, settings: Settings, ports: servers.Ports, *, while_used: bool, announce: Callable[[SupervisorReply], None]
+        self,
+        settings: Settings,
+        ports: servers.ServerPorts,
+        *,
+        while_used: bool,
+        announce: Callable[[SupervisorReply], None],
     ) -> None:
         self._settings = settings
         self._folder = settings.state_folder
@@ -67,14 +72,14 @@ class Supervisor:
         self._reply_sent = asyncio.Event()
         self._leases: set[asyncio.StreamWriter] = set()
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._servers: list[Server] = []
+        self._servers: list[EmbeddedServer] = []
         self._run_task: asyncio.Task[None] | None = None
 
     async def run(self) -> bool:
         """Run the servers until a signal stops them. Returns false immediately if the folder has another supervisor.
 
         Raises:
-            EmbeddedError: The servers could not be started. Connected clients have received the error.
+            EmbeddedServerError: The servers could not be started. Connected clients have received the error.
         """
         make_folder(self._folder)
         with lock_folder(self._folder) as lock:
@@ -88,7 +93,7 @@ class Supervisor:
             listener = await asyncio.start_unix_server(self._serve, path)
             try:
                 await self._run_until_stopped(lock)
-            except EmbeddedError as error:
+            except EmbeddedServerError as error:
                 await self._report(error)
                 raise
             finally:
@@ -114,7 +119,7 @@ class Supervisor:
     def _stopping(self) -> bool:
         return self._run_task is not None and self._run_task.cancelling() > 0
 
-    async def _report(self, error: EmbeddedError) -> None:
+    async def _report(self, error: EmbeddedServerError) -> None:
         """Send an error to the waiting clients, and to the command that is about to connect."""
         self._reply.set_result(self._make_reply(error=str(error)))
         # With ``while_used``, a command has started this supervisor. After a plain ``countermand up``, there may be no
@@ -139,14 +144,14 @@ class Supervisor:
                 for server in reversed(self._servers):
                     await server.stop()
 
-    async def _start(self, group: int, ports: servers.Ports) -> Endpoints:
+    async def _start(self, group: int, ports: servers.ServerPorts) -> ServerEndpoints:
         """Start all servers at once, and return their addresses when a chat could begin."""
         self._create_missing_keys()
         secret = access_secret(self._folder)
         endpoints = servers.endpoints_of(self._settings, ports, secret)
 
         temporal = servers.temporal(self._settings, ports, self._folder)
-        others: list[Server] = []
+        others: list[EmbeddedServer] = []
         # A server for which the user has configured a URL is not started.
         configured = self._settings.configured_urls
         if "redis_url" not in configured:
@@ -155,12 +160,12 @@ class Supervisor:
         if endpoints.world_url and "world_url" not in configured:
             others.append(servers.world(ports, self._folder, secret))
         others.append(servers.worker(self._settings, endpoints, self._folder, "chats"))
-        swarm_worker = servers.worker(self._settings, endpoints, self._folder, "swarms")
+        batch_worker = servers.worker(self._settings, endpoints, self._folder, "batches")
 
-        for server in (temporal, *others, swarm_worker):
+        for server in (temporal, *others, batch_worker):
             await server.start(group)
             self._servers.append(server)
-        # Don't wait for the swarms' worker, so that a chat can begin earlier.
+        # Don't wait for the batches' worker, so that a chat can begin earlier.
         await asyncio.gather(self._prepare_temporal(temporal, endpoints), *(server.wait_healthy() for server in others))
         return endpoints
 
@@ -172,11 +177,11 @@ class Supervisor:
             # Even on a laptop, payloads are encrypted: every user of the machine can reach Temporal.
             write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
 
-    async def _prepare_temporal(self, temporal: Server, endpoints: Endpoints) -> None:
+    async def _prepare_temporal(self, temporal: EmbeddedServer, endpoints: ServerEndpoints) -> None:
         await temporal.wait_healthy()
         await servers.prepare_namespace(endpoints, load_cipher(self._folder))
 
-    async def _keep_running(self, server: Server, group: int) -> None:
+    async def _keep_running(self, server: EmbeddedServer, group: int) -> None:
         """Restart a server whenever it exits: immediately at first, then with increasing delays."""
         loop = asyncio.get_running_loop()
         delay = 0.0
@@ -225,5 +230,5 @@ class Supervisor:
         if self._while_used and has_started and not self._leases:
             self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._stop)
 
-    def _make_reply(self, *, endpoints: Endpoints | None = None, error: str = "") -> SupervisorReply:
+    def _make_reply(self, *, endpoints: ServerEndpoints | None = None, error: str = "") -> SupervisorReply:
         return SupervisorReply(pid=os.getpid(), logs=str(self._folder / "logs"), endpoints=endpoints, error=error)

@@ -1,10 +1,17 @@
-"""What every request passes first: its token is checked, and counted against its user's quota."""
+"""Authenticates a request's token, and counts the request against its user's quota."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.users import NotSignedIn, Permission, Quotas, User, is_id, token_hash
+from countermand.servers.access.users import (
+    AuthenticatedUser,
+    NotSignedIn,
+    Permission,
+    RequestQuotas,
+    is_id,
+    token_hash,
+)
 
 
 @dataclass(frozen=True)
@@ -17,12 +24,12 @@ class AccessControl:
         provider: The OpenID Connect provider that authenticates all other users.
     """
 
-    users: Mapping[str, User]
-    quotas: Quotas
+    users: Mapping[str, AuthenticatedUser]
+    quotas: RequestQuotas
     provider: IdentityProvider | None = None
 
-    async def identify(self, token: str) -> User:
-        """The user of a static token or a JWT. Raises ``Denied``."""
+    async def identify(self, token: str) -> AuthenticatedUser:
+        """The user of a static token or a JWT. Raises ``RequestDenied``."""
         if not token:
             raise NotSignedIn("sign in, or send 'Authorization: Bearer TOKEN'")
         # The time of this look-up depends on the hash, which tells nothing about a token.
@@ -42,7 +49,7 @@ class AccessControl:
             return self.provider.account_of(name)
         return name
 
-    def admit(self, user: User, permission: Permission) -> None:
-        """Count a request, and check that the user's role allows it. Raises ``Denied``."""
+    def admit(self, user: AuthenticatedUser, permission: Permission) -> None:
+        """Count a request, and check that the user's role allows it. Raises ``RequestDenied``."""
         self.quotas.spend(user)
         user.scope(permission)  # Raises if the role lacks the permission.

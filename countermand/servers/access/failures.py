@@ -7,8 +7,8 @@ from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.errors import AuditError, CountermandError, IdempotencyError, TemporalUnreachable, unwrapped
-from countermand.saga.model.wording import as_one_line
-from countermand.servers.access.users import Denied, NotSignedIn, TooManyRequests
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.servers.access.users import NotSignedIn, RequestDenied, TooManyRequests
 
 EXPECTED = (CountermandError, TemporalError, ValidationError, DBAPIError)
 """Invalid requests, and errors while Temporal, the database or a worker is unavailable; all others are bugs."""
@@ -18,7 +18,7 @@ def describe(error: Exception) -> tuple[int, str]:
     """The HTTP status and the message for an error."""
     # The SDK may wrap one of our errors in a ``TemporalError``. ``cause`` is then ours, and otherwise ``error`` itself.
     match cause := unwrapped(error):
-        case Denied():
+        case RequestDenied():
             return cause.status, as_one_line(cause)
         case ValidationError() | IdempotencyError():
             return 422, as_one_line(cause)

@@ -18,15 +18,15 @@ from typing_extensions import override
 from countermand.saga.model.types import Principal
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.failures import response_to
-from countermand.servers.access.users import Denied, Permission, User
+from countermand.servers.access.users import AuthenticatedUser, Permission, RequestDenied
 
 MAX_REQUEST_BYTES = 4 * 2**20
 
 
-def caller() -> User | None:
+def caller() -> AuthenticatedUser | None:
     """The user of the MCP request that is being handled; None over stdio."""
     token = get_access_token()
-    return User.model_validate(token.claims) if token else None
+    return AuthenticatedUser.model_validate(token.claims) if token else None
 
 
 def http_config(
@@ -40,9 +40,9 @@ def http_config(
         tools: The additional permission that each tool needs. A tool that is not listed can't be called.
         tenant: The only tenant that is served; by default each user's own.
     """
-    server.add_middleware(_ToolRules(tools))
+    server.add_middleware(_ToolPermissionMiddleware(tools))
     app = server.http_app(
-        auth=_Verifier(access),
+        auth=_BearerTokenVerifier(access),
         middleware=[HttpMiddleware(_admitting, access, tenant)],
         stateless_http=True,
         json_response=True,
@@ -52,7 +52,7 @@ def http_config(
     return uvicorn.Config(app, ws="none", lifespan="on", log_level="warning", timeout_graceful_shutdown=2)
 
 
-class _Verifier(TokenVerifier):
+class _BearerTokenVerifier(TokenVerifier):
     """Authenticates a bearer token. The user travels in the token's claims, from which ``caller`` reads them."""
 
     def __init__(self, access: AccessControl) -> None:
@@ -63,7 +63,7 @@ class _Verifier(TokenVerifier):
     async def verify_token(self, token: str) -> AccessToken | None:
         try:
             user = await self._access.identify(token)
-        except Denied:
+        except RequestDenied:
             return None
         return AccessToken(token=token, client_id=f"{user.tenant}/{user.name}", scopes=[], claims=user.model_dump())
 
@@ -79,7 +79,7 @@ def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIA
                 access.admit(user, Permission.INSPECT)
                 # If only one tenant is served, a user of another tenant gets a 404.
                 user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
-            except Denied as error:
+            except RequestDenied as error:
                 await response_to(error)(scope, receive, send)
                 return
         await app(scope, receive, send)
@@ -87,7 +87,7 @@ def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIA
     return admit
 
 
-class _ToolRules(Middleware):
+class _ToolPermissionMiddleware(Middleware):
     """Requires each tool's permission. A tool without a rule is denied, so a new one is not exposed by accident."""
 
     def __init__(self, tools: Mapping[str, Permission]) -> None:
@@ -105,6 +105,6 @@ class _ToolRules(Middleware):
             raise ToolError(f"tool {context.message.name!r}: not found", log_level=logging.INFO)
         try:
             user.scope(permission)  # Raises if the role lacks the permission.
-        except Denied as error:
+        except RequestDenied as error:
             raise ToolError(str(error), log_level=logging.INFO) from error
         return await call_next(context)

@@ -14,8 +14,15 @@ from joserfc.jwk import KeySet
 from joserfc.jws import JWSRegistry
 from pydantic import BaseModel, JsonValue
 
-from countermand.saga.model.wording import as_one_line
-from countermand.servers.access.users import Denied, NotSignedIn, Role, User, account_of, tenant_of
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.servers.access.users import (
+    AuthenticatedUser,
+    NotSignedIn,
+    RequestDenied,
+    UserRole,
+    account_of,
+    tenant_of,
+)
 from countermand.settings import Settings
 
 # Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
@@ -33,13 +40,13 @@ _KEYS_MIN_AGE = 10
 """Seconds after which a token with an unknown key makes them be read again. Anyone can send such a token."""
 
 
-class ProviderUnavailable(Denied):
+class IdentityProviderUnavailable(RequestDenied):
     """The identity provider does not respond, so a token can't be checked."""
 
     status = 503
 
 
-class SignIn(BaseModel):
+class SignInAttempt(BaseModel):
     """The secrets of one attempt to sign in, which its browser keeps until it returns from the provider."""
 
     state: str
@@ -66,24 +73,24 @@ class IdentityProvider:
         """The account of the user who has this name at the provider."""
         return account_of(self._settings.oidc_issuer, name)
 
-    async def verify(self, token: str) -> User:
+    async def verify(self, token: str) -> AuthenticatedUser:
         """The user of a bearer JWT.
 
         Raises:
             NotSignedIn: The token is expired, not signed by the provider, or for another audience.
-            Denied: The token names no role, or the provider is unavailable.
+            RequestDenied: The token names no role, or the provider is unavailable.
         """
         audience = self._settings.oidc_audience or self._settings.oidc_client_id
         with self._errors():
             return self._user(await self._claims(token, audience))
 
-    async def begin_sign_in(self, callback: str) -> tuple[str, SignIn]:
+    async def begin_sign_in(self, callback: str) -> tuple[str, SignInAttempt]:
         """Start a sign-in. Return the provider's URL for the browser, and the secrets to check at ``callback``."""
         with self._errors():
             started = await self._client.create_authorization_url(callback)
-        return started["url"], SignIn.model_validate(started)
+        return started["url"], SignInAttempt.model_validate(started)
 
-    async def finish_sign_in(self, callback: str, code: str, attempt: SignIn) -> User:
+    async def finish_sign_in(self, callback: str, code: str, attempt: SignInAttempt) -> AuthenticatedUser:
         """Exchange an authorization code for an ID token and return its user. Raises as ``verify`` does."""
         with self._errors():
             tokens = await self._client.fetch_access_token(callback, code=code, code_verifier=attempt.code_verifier)
@@ -113,26 +120,26 @@ class IdentityProvider:
             self._keys_read = time.monotonic()
         return self._keys
 
-    def _user(self, claims: Mapping[str, JsonValue]) -> User:
-        """Build the user from a verified token's claims. Raises ``Denied`` if they don't admit the user."""
+    def _user(self, claims: Mapping[str, JsonValue]) -> AuthenticatedUser:
+        """Build the user from a verified token's claims. Raises ``RequestDenied`` if they don't admit the user."""
         settings = self._settings
         role_claim = _claim(claims, settings.oidc_role_claim)
         named_roles = role_claim if isinstance(role_claim, list) else [role_claim]
-        # In the order of ``Role``, so the last is the most trusted.
-        roles = [role for role in Role if role in named_roles]
+        # In the order of ``UserRole``, so the last is the most trusted.
+        roles = [role for role in UserRole if role in named_roles]
         if not roles and not settings.oidc_admit_customers:
-            raise Denied(f"the claim {settings.oidc_role_claim!r} names none of the roles {', '.join(Role)}")
+            raise RequestDenied(f"the claim {settings.oidc_role_claim!r} names none of the roles {', '.join(UserRole)}")
         if settings.oidc_user_claim == "email" and claims.get("email_verified") is not True:
             # Otherwise someone could register with another person's address, and get that person's account.
-            raise Denied("the provider has not verified your e-mail address")
+            raise RequestDenied("the provider has not verified your e-mail address")
 
         # An installation that sets ``oidc_tenant_claim`` has tenants, so ``_name_in`` refuses a token without that
         # claim. Otherwise the claim is optional, and a token without it belongs to the default tenant.
         has_tenant = "oidc_tenant_claim" in settings.model_fields_set or settings.oidc_tenant_claim in claims
-        return User(
+        return AuthenticatedUser(
             name=self.account_of(_name_in(claims, settings.oidc_user_claim)),
             tenant=tenant_of(_name_in(claims, settings.oidc_tenant_claim)) if has_tenant else "default",
-            role=roles[-1] if roles else Role.CUSTOMER,
+            role=roles[-1] if roles else UserRole.CUSTOMER,
             display_name=str(claims.get("name") or claims.get("email") or "")[:100],
             expires=float(str(claims["exp"])) + _CLOCK_SKEW,
         )
@@ -144,7 +151,7 @@ class IdentityProvider:
             yield
         except httpx2.HTTPError as error:
             problem = error.response.status_code if isinstance(error, httpx2.HTTPStatusError) else type(error).__name__
-            raise ProviderUnavailable(f"the identity provider is unavailable ({problem}): try again") from error
+            raise IdentityProviderUnavailable(f"the identity provider is unavailable ({problem}): try again") from error
         except (JoseError, AuthlibBaseError, ValueError, TypeError) as error:
             raise NotSignedIn(f"the token was refused: {as_one_line(error)}") from error
 
@@ -159,9 +166,9 @@ def _claim(claims: Mapping[str, JsonValue], name: str) -> JsonValue:
 
 
 def _name_in(claims: Mapping[str, JsonValue], name: str) -> str:
-    """Return a claim that names a user or a tenant. Raises ``Denied`` unless it is one text or one whole number."""
+    """Return a claim that names a user or tenant. Raises ``RequestDenied`` unless it is a string or an integer."""
     value = _claim(claims, name)
     # Not ``isinstance``, for which True is an ``int``.
     if type(value) not in {str, int} or value == "":
-        raise Denied(f"the token needs the claim {name!r}, with one name as its value")
+        raise RequestDenied(f"the token needs the claim {name!r}, with one name as its value")
     return str(value)

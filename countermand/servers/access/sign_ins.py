@@ -16,7 +16,7 @@ from countermand.saga.storage.database import open_database, reading, writing
 from countermand.servers.access.users import token_hash
 
 
-class SignIns:
+class BrowserSessionStore:
     """The live sessions in the audit log's database, which is opened on first use.
 
     Each method blocks, and raises ``AuditError`` if the database can't be used.

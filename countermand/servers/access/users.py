@@ -1,8 +1,8 @@
-"""Users, their roles, and the one check that every server makes. What the table does not grant is denied.
+"""Users, their roles, and the permission check of the web and MCP servers. Anything not granted is denied.
 
 Each request needs a ``Permission``. ``GRANTS`` says which roles have it, and for whose resources. A customer may view
-only their own sagas; a viewer, all sagas of the tenant. If a customer asks for another's saga, ``User.check`` raises
-``NotFound``, exactly as for a saga that does not exist, so that no one can find out which ids are in use.
+only their own sagas; a viewer, all sagas of the tenant. For another user's saga, a customer gets ``NotFound``, exactly
+as for a saga that does not exist, so that no one can find out which ids are in use.
 """
 
 import hashlib
@@ -21,13 +21,13 @@ from cachetools import TTLCache
 from pydantic import Field, TypeAdapter, ValidationError
 from temporalio.client import Client
 
-from countermand.saga.history.requests import owner_in
 from countermand.saga.history.runs import describe_workflow, read_closed
-from countermand.saga.model.accounts import has_issuer, issuer_mark
+from countermand.saga.history.temporal_queries import owner_in
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import SWARM, saga_id_of
-from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.ids import BATCH, BATCH_TYPE, BATCH_TYPES, saga_id_of
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
+from countermand.saga.model.user_accounts import has_issuer, issuer_suffix
 
 _DERIVED = "sha256-"
 """The start of an id that is the digest of a name."""
@@ -35,7 +35,6 @@ _DERIVED = "sha256-"
 _LONGEST_ID = 64
 
 SESSION_TYPE = "ChatSession"
-SWARM_TYPE = "Swarm"
 
 MESSAGE_COST = 20
 """A message calls a model, and counts as this many requests."""
@@ -44,19 +43,19 @@ _STREAM_COST = 30
 """An open stream of events reads its topics about as often as this many requests a minute."""
 
 
-class Denied(CountermandError):
+class RequestDenied(CountermandError):
     """A request was not admitted, and had no effect. ``status`` is its HTTP status."""
 
     status = 403
 
 
-class NotSignedIn(Denied):
+class NotSignedIn(RequestDenied):
     """The request has no valid token."""
 
     status = 401
 
 
-class NotFound(Denied):
+class NotFound(RequestDenied):
     """A resource does not exist, or belongs to someone else. The caller can't tell which."""
 
     status = 404
@@ -65,7 +64,7 @@ class NotFound(Denied):
         super().__init__(f"{subject}: not found")
 
 
-class Role(StrEnum):
+class UserRole(StrEnum):
     """A user's role in their tenant, ordered from the least to the most trusted."""
 
     CUSTOMER = "customer"
@@ -94,23 +93,23 @@ class Permission(StrEnum):
     OPERATE = "operate"
 
 
-class Reach(Enum):
-    """Whose things a permission applies to. No role reaches beyond its tenant."""
+class PermissionScope(Enum):
+    """Whose resources a permission applies to. No role has access outside its tenant."""
 
     OWN = auto()
     TENANT = auto()
 
 
-GRANTS: Mapping[Role, Mapping[Permission, Reach]] = {
-    Role.CUSTOMER: dict.fromkeys((Permission.VIEW, Permission.CHAT, Permission.STOP), Reach.OWN),
-    Role.VIEWER: dict.fromkeys((Permission.VIEW, Permission.INSPECT), Reach.TENANT),
-    Role.APPROVER: dict.fromkeys((Permission.VIEW, Permission.INSPECT, Permission.APPROVE), Reach.TENANT),
+GRANTS: Mapping[UserRole, Mapping[Permission, PermissionScope]] = {
+    UserRole.CUSTOMER: dict.fromkeys((Permission.VIEW, Permission.CHAT, Permission.STOP), PermissionScope.OWN),
+    UserRole.VIEWER: dict.fromkeys((Permission.VIEW, Permission.INSPECT), PermissionScope.TENANT),
+    UserRole.APPROVER: dict.fromkeys((Permission.VIEW, Permission.INSPECT, Permission.APPROVE), PermissionScope.TENANT),
     # A message in a customer's conversation would confirm the customer's order.
-    Role.OPERATOR: {**dict.fromkeys(Permission, Reach.TENANT), Permission.CHAT: Reach.OWN},
+    UserRole.OPERATOR: {**dict.fromkeys(Permission, PermissionScope.TENANT), Permission.CHAT: PermissionScope.OWN},
 }
 
 
-class User(Frozen):
+class AuthenticatedUser(FrozenModel):
     """The user of a request.
 
     Attributes:
@@ -123,7 +122,7 @@ class User(Frozen):
 
     name: str = Field(pattern=ID_PATTERN)
     tenant: str = Field(default="default", pattern=ID_PATTERN)
-    role: Role
+    role: UserRole
     display_name: str = ""
     expires: float | None = None
 
@@ -141,41 +140,41 @@ class User(Frozen):
         """Return whose resources a permission covers: the user's own, or the whole tenant's (``user`` is None).
 
         Raises:
-            Denied: The role does not have the permission.
+            RequestDenied: The role does not have the permission.
         """
-        reach = GRANTS[self.role].get(permission)
-        if reach is None:
-            roles = " or ".join(role for role in Role if permission in GRANTS[role])
-            raise Denied(f"the role {self.role} can't do this: it needs the role {roles}")
-        return self.principal if reach is Reach.OWN else Principal(tenant=self.tenant)
+        granted = GRANTS[self.role].get(permission)
+        if granted is None:
+            roles = " or ".join(role for role in UserRole if permission in GRANTS[role])
+            raise RequestDenied(f"the role {self.role} can't do this: it needs the role {roles}")
+        return self.principal if granted is PermissionScope.OWN else Principal(tenant=self.tenant)
 
     def check(self, permission: Permission, owner: Principal | None, subject: str) -> None:
         """Check that the user has a permission for a resource of ``owner``. ``subject`` names it in the error.
 
         Raises:
-            Denied: The role does not have the permission.
+            RequestDenied: The role does not have the permission.
             NotFound: The resource has no owner, or is outside the user's scope.
         """
         scope = self.scope(permission)
         if owner is None or owner.tenant != scope.tenant:
             raise NotFound(subject)
-        reaches_only_own = scope.user is not None
-        if reaches_only_own and owner.user != scope.user:
+        is_limited_to_own = scope.user is not None
+        if is_limited_to_own and owner.user != scope.user:
             raise NotFound(subject)
 
 
 def account_of(issuer: str, claim: str) -> str:
-    """The account of an identity provider's user: their name or its digest, and the provider's mark.
+    """The account of an identity provider's user: their name or its digest, and the provider's suffix.
 
-    The digest keeps e-mail addresses out of the audit log. The mark is a suffix that identifies the provider, so that
+    The digest keeps e-mail addresses out of the audit log. The suffix identifies the provider, so that
     its user "ada" never gets the sagas of another provider's "ada", or of the one with a static token.
     """
-    mark = issuer_mark(issuer)
-    return _id_of(claim, _LONGEST_ID - len(mark)) + mark
+    suffix = issuer_suffix(issuer)
+    return _id_of(claim, _LONGEST_ID - len(suffix)) + suffix
 
 
 def tenant_of(claim: str) -> str:
-    """The id for a provider's name of a tenant. It has no mark, since users with tokens share their tenant."""
+    """The id for a provider's name of a tenant. It has no suffix, since users with tokens share their tenant."""
     return _id_of(claim, _LONGEST_ID)
 
 
@@ -205,7 +204,7 @@ async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
         # Temporal may have deleted the history, while the database still has the record.
         closed = await read_closed(client, saga_id)
         return closed.principal if closed else None
-    if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE}:
+    if saga.workflow_type in {SESSION_TYPE, *BATCH_TYPES}:
         # These have an owner too, but a request about a saga, such as a stop, must not reach them.
         return None
     return owner_in(saga.typed_search_attributes)
@@ -218,7 +217,7 @@ async def owner_of_session(client: Client, session: str) -> Principal | None:
 
 async def owner_of_batch(client: Client, batch: str) -> Principal | None:
     """Return the principal who started a batch, or None if there is no such batch."""
-    return await _owner(client, f"{SWARM}{batch}", SWARM_TYPE)
+    return await _owner(client, f"{BATCH}{batch}", BATCH_TYPE)
 
 
 async def _owner(client: Client, workflow_id: str, workflow_type: str) -> Principal | None:
@@ -231,7 +230,7 @@ async def _owner(client: Client, workflow_id: str, workflow_type: str) -> Princi
 # How much each user may ask of one server process.
 
 
-class TooManyRequests(Denied):
+class TooManyRequests(RequestDenied):
     """The user's quota is used up; ``retry_after`` is in seconds."""
 
     status = 429
@@ -241,35 +240,35 @@ class TooManyRequests(Denied):
         self.retry_after = retry_after
 
 
-class _Bucket(NamedTuple):
+class _TokenBucket(NamedTuple):
     """How many requests a user had left, and when, by the monotonic clock."""
 
     left: float
     counted_at: float
 
 
-class Quotas:
+class RequestQuotas:
     """A token bucket for each user, which holds the requests of one minute."""
 
     def __init__(self, per_minute: int) -> None:
         self._per_minute = per_minute
         # After a minute, a bucket is as full as a new one.
-        self._buckets = TTLCache[Principal, _Bucket](maxsize=100_000, ttl=60)
+        self._buckets = TTLCache[Principal, _TokenBucket](maxsize=100_000, ttl=60)
         self._streams = Counter[Principal]()
 
-    def spend(self, user: User, requests: int = 1) -> None:
+    def spend(self, user: AuthenticatedUser, requests: int = 1) -> None:
         """Count requests. Raises ``TooManyRequests``."""
         now = time.monotonic()
         per_second = self._per_minute / 60
-        bucket = self._buckets.get(user.principal, _Bucket(self._per_minute, now))
+        bucket = self._buckets.get(user.principal, _TokenBucket(self._per_minute, now))
         refilled = min(self._per_minute, bucket.left + (now - bucket.counted_at) * per_second)
         left = refilled - requests
         if left < 0:
             raise TooManyRequests("requests", math.ceil(-left / per_second))
-        self._buckets[user.principal] = _Bucket(left, now)
+        self._buckets[user.principal] = _TokenBucket(left, now)
 
     @contextmanager
-    def stream(self, user: User) -> Generator[None]:
+    def stream(self, user: AuthenticatedUser) -> Generator[None]:
         """Count a stream while it is open. Raises ``TooManyRequests``."""
         if self._streams[user.principal] * _STREAM_COST >= self._per_minute:
             raise TooManyRequests("open pages", 10)
@@ -284,17 +283,17 @@ class Quotas:
 # Static tokens, for scripts. Servers have only their hashes.
 
 
-class UsersInvalid(CountermandError):
+class UsersFileInvalid(CountermandError):
     """The file of users is invalid; the message names the user and the field, and never a token."""
 
 
-class _Account(Frozen):
-    role: Role
+class _UsersFileEntry(FrozenModel):
+    role: UserRole
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     sha256: str = Field(pattern=r"^[0-9a-f]{64}$")
 
 
-_ACCOUNTS = TypeAdapter(dict[Annotated[str, Field(pattern=ID_PATTERN)], _Account])
+_ACCOUNTS = TypeAdapter(dict[Annotated[str, Field(pattern=ID_PATTERN)], _UsersFileEntry])
 
 
 def token_hash(token: str) -> str:
@@ -302,42 +301,44 @@ def token_hash(token: str) -> str:
     return hashlib.sha256(token.encode()).hexdigest()
 
 
-def load_users(path: Path) -> dict[str, User]:
+def load_users(path: Path) -> dict[str, AuthenticatedUser]:
     """The users of a YAML file by their tokens' hashes. ``countermand admin token`` prints its lines.
 
     Raises:
-        UsersInvalid: The file can't be read, or a user is invalid.
+        UsersFileInvalid: The file can't be read, or a user is invalid.
     """
     try:
         text = path.read_text("utf-8")
         accounts = _ACCOUNTS.validate_python(yaml.safe_load(text))
     except (OSError, UnicodeDecodeError) as error:
-        raise UsersInvalid(f"users {path}: {as_one_line(error)}") from error
+        raise UsersFileInvalid(f"users {path}: {as_one_line(error)}") from error
     except yaml.YAMLError:
         # The parser's message quotes the line, in which someone may have written a token.
-        raise UsersInvalid(f"users {path}: not valid YAML") from None
+        raise UsersFileInvalid(f"users {path}: not valid YAML") from None
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
         field = ": ".join(map(str, first["loc"])) or "file"
-        raise UsersInvalid(
+        raise UsersFileInvalid(
             f"users {path}: {field}: {first['msg']}: create the line with 'countermand admin token'"
         ) from None
 
     users = {
-        account.sha256: User(name=name, tenant=account.tenant, role=account.role) for name, account in accounts.items()
+        account.sha256: AuthenticatedUser(name=name, tenant=account.tenant, role=account.role)
+        for name, account in accounts.items()
     }
     if not users:
-        raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand admin token'")
-    # A name that ends in a provider's mark (see ``account_of``) would give its token the sagas of that provider's user.
+        raise UsersFileInvalid(f"users {path}: the file has no user: add one with 'countermand admin token'")
+    # A name that ends in a provider's suffix (see ``account_of``) would give its token the sagas of that provider's
+    # user.
     if reserved := next(filter(has_issuer, accounts), None):
-        raise UsersInvalid(f"users {path}: {reserved!r} is the account of an identity provider's user: rename it")
+        raise UsersFileInvalid(f"users {path}: {reserved!r} is the account of an identity provider's user: rename it")
     if len(users) < len(accounts):
-        raise UsersInvalid(
+        raise UsersFileInvalid(
             f"users {path}: two users have the same token: create another with 'countermand admin token'"
         )
     # YAML keeps the last of equal keys, so deleting that line would revive the earlier token.
     if repeated := _repeated_keys(text):
-        raise UsersInvalid(f"users {path}: {repeated[0]!r} has several lines: delete or rename all but one")
+        raise UsersFileInvalid(f"users {path}: {repeated[0]!r} has several lines: delete or rename all but one")
     return users
 
 

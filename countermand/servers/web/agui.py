@@ -4,8 +4,8 @@ A client posts the user's message, and gets a stream of events: the answer's wor
 call needs an approval, the run finishes with an interrupt, while the saga keeps waiting. The client then posts a second
 run with the decision, which follows the same turn to its end.
 
-The events are derived from the session's live topic (``live.py``), which the page also follows, and which has only the
-newest state. So a ``Run`` remembers what it has sent, and sends the difference.
+The events are derived from the session's live topic (``live_topics.py``), which holds only the newest state. So an
+``AgUiRun`` tracks what it sent, and sends the difference.
 """
 
 import json
@@ -42,45 +42,45 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.session_state import Say, TurnState, TurnTicket
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest, TurnState
+from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web import sessions
-from countermand.servers.web.actions import Approval, approve
+from countermand.servers.web.actions import ApprovalInput, approve
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.events import open_topic
-from countermand.servers.web.site import Call
+from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import SagaView, StepView, as_json
 
 ACTIVITY = "countermand.saga"
 """The type of the activity whose content is a ``SagaView``: it shows the undos, for which AG-UI has no events."""
 
 
-class Answer(BaseModel):
+class AgUiResumePayload(BaseModel):
     """What a client sends to resume after an interrupt."""
 
     approved: StrictBool
     reason: str = ""
 
 
-class _Invalid(CountermandError):
+class _InvalidRunInput(CountermandError):
     """The input is not one that this agent can run."""
 
 
-async def run_agent(call: Call, given: RunAgentInput) -> Response:
+async def run_agent(call: RequestContext, given: RunAgentInput) -> Response:
     """Send the message or the decisions of a run, and stream its events."""
-    run = Run(call, given)
-    ticket = await run.begin()
-    events = ({"data": event.model_dump_json(by_alias=True)} async for event in run.events(ticket))
+    run = AgUiRun(call, given)
+    accepted = await run.begin()
+    events = ({"data": event.model_dump_json(by_alias=True)} async for event in run.events(accepted))
     # The protocol's own client finds the end of an event only by these line ends.
     return EventSourceResponse(events, sep="\n")
 
 
 @dataclass
-class Run:
+class AgUiRun:
     """One run of the agent: its events, in order.
 
     Attributes:
@@ -88,29 +88,29 @@ class Run:
         given: The client's input.
     """
 
-    call: Call
+    call: RequestContext
     given: RunAgentInput
     _calls_sent: set[str] = field(default_factory=set[str])
     _results_sent: set[str] = field(default_factory=set[str])
     _decided_approvals: set[str] = field(default_factory=set[str])
     _answer_id: str = ""
 
-    async def begin(self) -> TurnTicket:
+    async def begin(self) -> AcceptedTurn:
         """Start or resume the turn. Raises ``CountermandError``."""
         if self.given.resume:
             return await self._resume(self.given.resume)
         return await self._say()
 
-    async def events(self, ticket: TurnTicket) -> AsyncGenerator[BaseEvent]:
+    async def events(self, accepted: AcceptedTurn) -> AsyncGenerator[BaseEvent]:
         """The events, from the start of the run until it has finished. The saga continues if no one reads them."""
         thread_id = self.given.thread_id
         run_id = self.given.run_id
         yield RunStartedEvent(thread_id=thread_id, run_id=run_id, protocol_version=PROTOCOL_VERSION)
-        self._note_what_client_has()
+        self._record_client_messages()
         try:
-            async for update in _follow(self.call, ticket):
+            async for update in _follow(self.call, accepted):
                 if isinstance(update, str):
-                    for event in self._text_events(ticket, update):
+                    for event in self._text_events(accepted, update):
                         yield event
                     continue
 
@@ -125,7 +125,7 @@ class Run:
             _, message = describe(error)
             yield RunErrorEvent(message=message, code=type(error).__name__)
 
-    def _note_what_client_has(self) -> None:
+    def _record_client_messages(self) -> None:
         """Mark the calls and results in the client's messages as sent, so that a resumed run does not repeat them."""
         for message in self.given.messages:
             if isinstance(message, AssistantMessage):
@@ -138,35 +138,35 @@ class Run:
         waiting = [step.approval for step in saga.steps if step.approval]
         return [request for request in waiting if request.id not in self._decided_approvals]
 
-    async def _say(self) -> TurnTicket:
+    async def _say(self) -> AcceptedTurn:
         """Send the client's last user message. The session has the earlier ones already."""
         user_messages = [message for message in self.given.messages if isinstance(message, UserMessage)]
         text = user_messages[-1].content if user_messages else None
         if not isinstance(text, str) or not text.strip():
-            raise _Invalid("the last user message must be a text")
+            raise _InvalidRunInput("the last user message must be a text")
 
-        message = Say(text=text, by=self.call.user.name)
+        message = SendMessageRequest(text=text, by=self.call.user.name)
         # A client that repeats a run sends the same id, so its message runs only once.
         key = key_of(self.call, default=self.given.run_id)
         chat = await sessions.chat_of(self.call, self.given.thread_id)
         return await chat.say(message, key)
 
-    async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
+    async def _resume(self, entries: list[ResumeEntry]) -> AcceptedTurn:
         """Apply the client's decisions, and return the turn to follow. All are checked before the first is applied."""
         decisions = [_decision(entry) for entry in entries]
         for decision in decisions:
             await decision.check(self.call, Permission.APPROVE)
-        tickets = [await _own_turn(self.call, decision.saga) for decision in decisions]
+        turns = [await _own_turn(self.call, decision.saga) for decision in decisions]
         for decision in decisions:
             await approve(self.call, decision)
             self._decided_approvals.add(decision.id)
         # A run's interrupts are all of one turn. ``_own_turn`` is still called for each, to check its owner.
-        return tickets[-1]
+        return turns[-1]
 
-    def _text_events(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
+    def _text_events(self, accepted: AcceptedTurn, words: str) -> Iterator[BaseEvent]:
         """Yield the next words of the answer. The first words also start its message."""
         if not self._answer_id:
-            self._answer_id = f"{ticket.saga_id}:{self.given.run_id}"
+            self._answer_id = f"{accepted.saga_id}:{self.given.run_id}"
             yield TextMessageStartEvent(message_id=self._answer_id, role="assistant")
         yield TextMessageContentEvent(message_id=self._answer_id, delta=words)
 
@@ -197,21 +197,21 @@ class Run:
             yield ToolCallResultEvent(message_id=f"{call_id}:result", tool_call_id=call_id, content=content)
 
 
-async def _follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
+async def _follow(call: RequestContext, accepted: AcceptedTurn) -> AsyncGenerator[SagaView | str]:
     """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
-    session = ticket.saga_id.rpartition("/")[0]
+    session = accepted.saga_id.rpartition("/")[0]
     sources = {"turns": await open_topic(call, f"session:{session}")}
     streamed = ""
     announced: set[str] = set()
     async for change in call.site.topics.follow(sources, expires=call.user.expires):
         value = json.loads(change.value)
-        if change.key == f"words/{ticket.saga_id}":
+        if change.key == f"words/{accepted.saga_id}":
             # The value has all words so far. After a reconnection to Redis it begins again, and is skipped until it
             # has caught up.
             if value.startswith(streamed):
                 yield value.removeprefix(streamed)
                 streamed = value
-        elif change.key == f"turn/{ticket.turn}":
+        elif change.key == f"turn/{accepted.turn}":
             view = SagaView.model_validate(value)
             # A pending step with a URL waits for the user to act there, so the answer has to mention it.
             user_actions = {str(step.pending) for step in view.steps if step.pending and step.pending.url}
@@ -240,10 +240,10 @@ def _not_yet_streamed(answer: str, streamed: str) -> str:
     return f"\n\n{answer}" if streamed else answer
 
 
-async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
+async def _own_turn(call: RequestContext, saga_id: str) -> AcceptedTurn:
     """The turn to follow for a saga: its own, or for a saga that spans messages, the session's running turn.
 
-    If none is running, it is the saga's first turn. The ticket always says ``RUNNING``, even if that turn has ended.
+    If none is running, it is the saga's first turn. Its state is always ``RUNNING``, even if that turn has ended.
 
     Raises:
         NotFound: The saga is not in one of the user's conversations.
@@ -255,18 +255,22 @@ async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
     session, kind, number = found.groups()
     await sessions.find(call, session, Permission.CHAT, must_exist=True)
     turn_id = f"{session}/t{number}"
-    first = TurnTicket(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
+    first = AcceptedTurn(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
     if kind == "t":
         return first
     status = await call.site.client.get_workflow_handle(session).query(ChatSession.status)
     return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
 
 
-def _decision(entry: ResumeEntry) -> Approval:
-    """Convert a client's answer to an interrupt from ``_interrupt``. An interrupt that was cancelled is refused."""
+def _decision(entry: ResumeEntry) -> ApprovalInput:
+    """Convert a client's resume value to an approval decision. A cancelled interrupt counts as a refusal."""
     approval, _, digest = entry.interrupt_id.rpartition("@")
-    answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
-    return Approval(id=approval, digest=digest, granted=answer.approved, reason=answer.reason)
+    answer = (
+        AgUiResumePayload.model_validate(entry.payload)
+        if entry.status == "resolved"
+        else AgUiResumePayload(approved=False)
+    )
+    return ApprovalInput(id=approval, digest=digest, granted=answer.approved, reason=answer.reason)
 
 
 def _outcome(
@@ -285,7 +289,7 @@ def _interrupt(request: ApprovalRequest) -> Interrupt:
         reason="approval",
         message=f"{request.agent or 'The plan'} wants to call {request.tool}.{cost} Undo: {request.undo}",
         tool_call_id=request.id,
-        response_schema=Answer.model_json_schema(),
+        response_schema=AgUiResumePayload.model_json_schema(),
         expires_at=request.expires.isoformat(),
         metadata={"request": as_json(request)},
     )

@@ -1,4 +1,4 @@
-"""HTTP endpoints with access checks. A handler runs only after the user, quota, role, input and owner were checked."""
+"""HTTP endpoints with access checks. ``guarded`` checks the user, quota, role, input and owner before a handler."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -12,12 +12,12 @@ from starlette.routing import Route
 from starlette.types import Message
 from typing_extensions import override
 
-from countermand.saga.model.types import ID_PATTERN, Frozen
-from countermand.saga.requests import check_key
+from countermand.saga.idempotency.requests import check_key
+from countermand.saga.model.types import ID_PATTERN, FrozenModel
 from countermand.servers.access.failures import EXPECTED, response_to
-from countermand.servers.access.users import Denied, Permission, owner_of_batch, owner_of_saga
+from countermand.servers.access.users import Permission, RequestDenied, owner_of_batch, owner_of_saga
 from countermand.servers.web.sign_in import user_of
-from countermand.servers.web.site import Call, Site
+from countermand.servers.web.site import RequestContext, SiteContext
 
 InputT = TypeVar("InputT", bound=BaseModel)
 
@@ -30,60 +30,60 @@ WorkflowId = Annotated[str, Field(min_length=1, max_length=240, pattern=r"^[^\x0
 _KEY: TypeAdapter[str] = TypeAdapter(Annotated[str, AfterValidator(check_key)])
 
 
-class NotJson(Denied):
+class UnsupportedContentType(RequestDenied):
     """The body has another content type, as that of a form on another website has."""
 
     status = 415
 
 
-class BodyTooLarge(Denied):
+class BodyTooLarge(RequestDenied):
     """The body exceeds its endpoint's limit."""
 
     status = 413
 
 
-class Unread(BaseModel):
+class NoInput(BaseModel):
     """The input of an endpoint that has none, or that reads the request itself."""
 
 
-class Owned(Frozen, ABC):
+class OwnedResourceInput(FrozenModel, ABC):
     """An input that names a resource with an owner. The user needs the endpoint's permission for that resource."""
 
     @abstractmethod
-    async def check(self, call: Call, permission: Permission) -> None:
-        """Raise ``Denied`` unless the user has the permission for the named resource."""
+    async def check(self, call: RequestContext, permission: Permission) -> None:
+        """Raise ``RequestDenied`` unless the user has the permission for the named resource."""
 
 
-class OfSaga(Owned):
+class SagaRefInput(OwnedResourceInput):
     """An input about a saga."""
 
     saga: WorkflowId
 
     @override
-    async def check(self, call: Call, permission: Permission) -> None:
+    async def check(self, call: RequestContext, permission: Permission) -> None:
         call.user.check(permission, await owner_of_saga(call.site.client, self.saga), f"saga {self.saga!r}")
 
 
-class OfBatch(Owned):
+class BatchRefInput(OwnedResourceInput):
     """An input about a batch."""
 
     batch: Name
 
     @override
-    async def check(self, call: Call, permission: Permission) -> None:
+    async def check(self, call: RequestContext, permission: Permission) -> None:
         call.user.check(permission, await owner_of_batch(call.site.client, self.batch), f"batch {self.batch!r}")
 
 
 @dataclass(frozen=True)
-class Endpoint:
+class HttpEndpoint:
     """A line of the route table, made by ``guarded`` or ``public``; ``address`` is the method and the path."""
 
     address: str
     permission: Permission | None
-    respond: Callable[[Site, Request], Awaitable[Response]]
+    respond: Callable[[SiteContext, Request], Awaitable[Response]]
     max_bytes: int = MAX_BYTES
 
-    def route(self, site: Site) -> Route:
+    def route(self, site: SiteContext) -> Route:
         """Build Starlette's route for this endpoint. Expected errors become responses; a bug is left to Starlette."""
 
         async def handle(request: Request) -> Response:
@@ -114,44 +114,44 @@ def _with_body_limit(request: Request, max_bytes: int) -> Request:
     return Request(request.scope, receive)
 
 
-def public(address: str, respond: Callable[[Site, Request], Awaitable[Response]]) -> Endpoint:
+def public(address: str, respond: Callable[[SiteContext, Request], Awaitable[Response]]) -> HttpEndpoint:
     """An endpoint without a user: it reveals nothing, or checks a proof of its own, such as a webhook's signature."""
-    return Endpoint(address, None, respond)
+    return HttpEndpoint(address, None, respond)
 
 
 def guarded(
     address: str,
     permission: Permission,
     model: type[InputT],
-    handle: Callable[[Call, InputT], Awaitable[JsonValue | Response]],
+    handle: Callable[[RequestContext, InputT], Awaitable[JsonValue | Response]],
     *,
     max_bytes: int = MAX_BYTES,
-) -> Endpoint:
+) -> HttpEndpoint:
     """An endpoint for users with a permission.
 
     Args:
         address: The method and the path.
-        permission: What the user needs; if the input is ``Owned``, for the thing that it names.
+        permission: What the user needs; if the input is an ``OwnedResourceInput``, for the resource that it names.
         model: The input: the JSON body of a POST, or the parameters in the path and the query.
-        handle: Returns the answer.
+        handle: Returns the response, or its JSON body.
         max_bytes: The largest body.
     """
 
-    async def respond(site: Site, request: Request) -> Response:
-        call = Call(site, await user_of(site, request), request)
+    async def respond(site: SiteContext, request: Request) -> Response:
+        call = RequestContext(site, await user_of(site, request), request)
         site.access.admit(call.user, permission)
         given = await _read(request, model)
-        if isinstance(given, Owned):
+        if isinstance(given, OwnedResourceInput):
             await given.check(call, permission)
-        answer = await handle(call, given)
-        response = answer if isinstance(answer, Response) else JSONResponse(answer)
+        result = await handle(call, given)
+        response = result if isinstance(result, Response) else JSONResponse(result)
         response.headers["cache-control"] = "no-store"
         return response
 
-    return Endpoint(address, permission, respond, max_bytes)
+    return HttpEndpoint(address, permission, respond, max_bytes)
 
 
-def key_of(call: Call, default: str | None = None) -> str | None:
+def key_of(call: RequestContext, default: str | None = None) -> str | None:
     """A request's ``Idempotency-Key``. Raises ``ValidationError``."""
     key = call.request.headers.get("idempotency-key", default)
     return None if key is None else _KEY.validate_python(key)
@@ -164,5 +164,5 @@ async def _read(request: Request, model: type[InputT]) -> InputT:
     media_type = request.headers.get("content-type", "").partition(";")[0]
     if media_type != "application/json":
         # A form on another website can post a text that is valid JSON, but not with this type.
-        raise NotJson("the content type must be application/json")
+        raise UnsupportedContentType("the content type must be application/json")
     return model.model_validate_json(await request.body())

@@ -1,23 +1,23 @@
-"""Readers of live topics: pending approvals, effects that could not be undone, conversations, and server health."""
+"""Producers of live topics: pending approvals, residuals, conversations, and server health."""
 
 from datetime import timedelta
 
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.saga.history.requests import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import Principal
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.janitor import janitor_health
-from countermand.saga.recovery.sagas import read_residuals
+from countermand.saga.recovery.saga_reader import read_residuals
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.servers.access.users import owner_of_saga
-from countermand.servers.web.live import Table
-from countermand.servers.web.sagas import TurnStart
-from countermand.servers.web.views import as_json, subjects_of
+from countermand.servers.web.live_topics import TopicState
+from countermand.servers.web.saga_detail import TurnStartFields
+from countermand.servers.web.views import as_json, referenced_objects
 
 MAX_LISTED = 100
 
@@ -25,30 +25,30 @@ _RECENT_CONVERSATIONS = 6
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
-async def health(client: Client, _scope: Principal, table: Table) -> None:
+async def health(client: Client, _scope: Principal, topic: TopicState) -> None:
     """Publish the problems that can make the lists incomplete or late. All tenants see them, so they name no saga."""
     problems: list[JsonValue] = []
     if (await janitor_health(client)).problem:
         problems.append("The janitor reports a problem, so lost sagas may not be recovered")
     if (await read_backlog(client)).audit_appends:
         problems.append("The audit log can't be written, so orders that have just ended may be missing here")
-    table.put("health", problems)
+    topic.put("health", problems)
 
 
-async def approvals(client: Client, scope: Principal, table: Table) -> None:
+async def approvals(client: Client, scope: Principal, topic: TopicState) -> None:
     """Publish the calls that wait for approval, each with its requester and the results that explain its ids."""
 
     async def describe(request: ApprovalRequest) -> JsonValue:
         saga_id = request.id.rpartition(":")[0]
         owner = await owner_of_saga(client, saga_id)
-        subjects: JsonValue = [as_json(subject) for subject in await subjects_of(client, saga_id, request.args)]
-        return {**as_json(request), "saga": saga_id, "by": owner.user if owner else None, "subjects": subjects}
+        referenced: JsonValue = [as_json(view) for view in await referenced_objects(client, saga_id, request.args)]
+        return {**as_json(request), "saga": saga_id, "by": owner.user if owner else None, "subjects": referenced}
 
     pending = await pending_approvals(client, owner=scope)
-    table.put("approvals", await bounded_gather(describe, pending.requests))
+    topic.put("approvals", await bounded_gather(describe, pending.requests))
 
 
-async def residuals(client: Client, scope: Principal, table: Table) -> None:
+async def residuals(client: Client, scope: Principal, topic: TopicState) -> None:
     """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
     query = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
     names = [execution.id async for execution in client.list_workflows(query, limit=MAX_LISTED)]
@@ -58,21 +58,21 @@ async def residuals(client: Client, scope: Principal, table: Table) -> None:
     )
 
     saga_ids = [saga_id_of(name) for name in names]
-    lines = await records_of(client).lines_of(client, scope, saga_ids)
-    # An id may have been used several times. The lines are listed newest first, so in reverse the newest one is kept.
-    orders = {line.id: line.model_dump(mode="json", include={"summary", "user", "money"}) for line in reversed(lines)}
-    table.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
-    # A report is None if no worker has answered in time.
-    table.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
+    items = await records_of(client).list_items_of(client, scope, saga_ids)
+    # An id may have been used several times. The items are listed newest first, so in reverse the newest one is kept.
+    orders = {item.id: item.model_dump(mode="json", include={"summary", "user", "money"}) for item in reversed(items)}
+    topic.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
+    # A report is None if no worker responded in time.
+    topic.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
 
 
-async def conversations(client: Client, scope: Principal, table: Table) -> None:
+async def conversations(client: Client, scope: Principal, topic: TopicState) -> None:
     """Publish the newest conversations, each with its first message."""
     query = f"WorkflowType = 'ChatSession' AND {owner_query(scope)}"
     started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}
 
     async def describe(session: str) -> JsonValue:
-        first = await if_found(read_start_input(client, f"{session}/t1", TurnStart))
+        first = await if_found(read_start_input(client, f"{session}/t1", TurnStartFields))
         return {"id": session, "started": started[session].isoformat(), "text": first.text[:200] if first else ""}
 
-    table.put("conversations", await bounded_gather(describe, started))
+    topic.put("conversations", await bounded_gather(describe, started))

@@ -1,6 +1,7 @@
-"""Previews and revokes a selection of sagas on the page. An operator reaches the tenant's, and a customer a chat's.
+"""Previews and revokes a selection of sagas on the page.
 
-A *job* is the workflow that makes the preview, waits for its confirmation, and then revokes the sagas.
+An operator can select any of the tenant's sagas, and a customer those of one conversation. A ``RevocationJob`` builds
+the preview, waits for its confirmation, and then revokes the sagas.
 """
 
 from collections.abc import AsyncGenerator
@@ -9,55 +10,55 @@ from pydantic import JsonValue
 from starlette.responses import Response, StreamingResponse
 
 from countermand.saga.model.ids import JOB
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation import client as jobs
-from countermand.saga.revocation.job import Confirmation, JobStatus
+from countermand.saga.revocation.csv_export import csv_lines
+from countermand.saga.revocation.job import JobConfirmation, RevocationJobStatus
 from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import Selection
-from countermand.saga.revocation.table import csv_lines
-from countermand.servers.access.users import GRANTS, MESSAGE_COST, Denied, NotFound, Permission
+from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions
 from countermand.servers.web.actions import Reason, check_may_revoke
 from countermand.servers.web.endpoints import Name
-from countermand.servers.web.site import Call
+from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 
 _LISTED = 100
 """How many sagas with a problem the page lists, and how many without."""
 
 
-class OfJob(Frozen):
+class JobRefInput(FrozenModel):
     """An input about a job, by its id without the prefix."""
 
     job: Name
 
 
-class Confirmed(OfJob):
+class ConfirmRevocationInput(JobRefInput):
     """The confirmation of a preview."""
 
     reason: Reason = "revoked on the page"
 
 
-async def preview(call: Call, given: Selection) -> JsonValue:
+async def preview(call: RequestContext, given: Selection) -> JsonValue:
     """Start a preview, and return its job."""
     check_may_revoke(call, call.site.template.graph)
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
 
     # Whatever the request says, the selection stays within the tenant, and a customer's within one conversation.
     if _is_operator(call):
-        reach = {"user": call.site.access.account_named(given.user)} if given.user else {}
+        scope = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
         # ``check_may_revoke`` has judged only this server's graph, so the sagas of other applications are left out.
-        reach = {"user": call.user.name, "task_queue": call.site.template.task_queue}
-        reach["thread"] = await _own_conversation(call, given)
-    selection = given.model_copy(update={"tenant": call.user.tenant, **reach})
+        scope = {"user": call.user.name, "task_queue": call.site.template.task_queue}
+        scope["thread"] = await _own_conversation(call, given)
+    selection = given.model_copy(update={"tenant": call.user.tenant, **scope})
 
     job_id = await jobs.start_preview(call.site.client, selection, actor=_actor(call))
     return {"job": job_id.removeprefix(JOB)}
 
 
-async def _own_conversation(call: Call, given: Selection) -> str:
+async def _own_conversation(call: RequestContext, given: Selection) -> str:
     """The conversation that a customer's selection names.
 
     Other sagas may act for the customer too, such as a job that charges late fees. Only an operator revokes those.
@@ -65,11 +66,11 @@ async def _own_conversation(call: Call, given: Selection) -> str:
     # The id of a turn's saga begins with that of its conversation.
     name = given.thread or (given.id or given.after or "").partition("/")[0]
     if not name:
-        raise Denied("name a conversation, or one of its orders: only an operator can undo other orders")
+        raise RequestDenied("name a conversation, or one of its orders: only an operator can undo other orders")
     return await sessions.find(call, name, Permission.CHAT)
 
 
-async def read(call: Call, given: OfJob) -> JsonValue:
+async def read(call: RequestContext, given: JobRefInput) -> JsonValue:
     """Return a job's status. Unless the job is at work, add its first sagas with a problem, and its first without."""
     status = await _status(call, given)
     problems: list[JsonValue] = []
@@ -89,21 +90,21 @@ async def read(call: Call, given: OfJob) -> JsonValue:
     }
 
 
-async def confirm(call: Call, given: Confirmed) -> JsonValue:
+async def confirm(call: RequestContext, given: ConfirmRevocationInput) -> JsonValue:
     """Confirm a preview, or continue its job."""
     status = await _status(call, given)
-    await jobs.confirm(call.site.client, status.id, Confirmation(by=_actor(call), reason=given.reason))
+    await jobs.confirm(call.site.client, status.id, JobConfirmation(by=_actor(call), reason=given.reason))
     return {}
 
 
-async def stop(call: Call, given: OfJob) -> JsonValue:
+async def stop(call: RequestContext, given: JobRefInput) -> JsonValue:
     """Stop a job, or discard its preview."""
     status = await _status(call, given)
     await jobs.stop_revoke(call.site.client, status.id)
     return {}
 
 
-async def table(call: Call, given: OfJob) -> Response:
+async def table(call: RequestContext, given: JobRefInput) -> Response:
     """Every step of a job, as CSV."""
     status = await _status(call, given)
     lines = csv_lines(_lines(call, status))
@@ -111,7 +112,7 @@ async def table(call: Call, given: OfJob) -> Response:
     return StreamingResponse(lines, media_type="text/csv", headers={"content-disposition": disposition})
 
 
-async def _status(call: Call, given: OfJob) -> JobStatus:
+async def _status(call: RequestContext, given: JobRefInput) -> RevocationJobStatus:
     """Read a job's status. Raises ``NotFound`` unless the user has requested the job, or operates its tenant."""
     try:
         status = await jobs.read_status(call.site.client, f"{JOB}{given.job}")
@@ -124,14 +125,14 @@ async def _status(call: Call, given: OfJob) -> JobStatus:
     return status
 
 
-async def _lines(call: Call, status: JobStatus) -> AsyncGenerator[SagaPreview]:
+async def _lines(call: RequestContext, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
     async for line in jobs.revocation_lines(call.site.client, status):
         yield line if call.user.sees_errors else line.for_customer()
 
 
-def _is_operator(call: Call) -> bool:
+def _is_operator(call: RequestContext) -> bool:
     return Permission.OPERATE in GRANTS[call.user.role]
 
 
-def _actor(call: Call) -> str:
+def _actor(call: RequestContext) -> str:
     return f"{call.user.role}:{call.user.name}"

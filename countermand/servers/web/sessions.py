@@ -1,7 +1,7 @@
 """Users' conversations: finds one by its name, and follows its turns and the model's words as they arrive.
 
-A session's history says only which turns have started. So a ``SessionReader`` follows that history, and starts a task
-for each turn, which follows the turn's saga. One more task reads the model's words from the feed in Redis.
+A session's history says only which turns have started. ``SessionTopicProducer`` follows that history, and starts one
+task per turn to follow its saga. Another task reads the model's words from the feed in Redis.
 """
 
 import asyncio
@@ -16,22 +16,22 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.session import SHOWN_TURNS
+from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.store import TEXT
-from countermand.cache.feed import BEGINNING, Feed
+from countermand.agents.chat.workflows.chat_session import SHOWN_TURNS
+from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import NAME, FeedEvent
-from countermand.saga.execution.residuals import SETTLED
-from countermand.saga.history.requests import follow_history
+from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.runs import describe_workflow, read_closed
+from countermand.saga.history.temporal_queries import follow_history
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
-from countermand.saga.recovery.sagas import SagaNotFound
-from countermand.servers.access.users import MESSAGE_COST, Permission, User, owner_of_session
-from countermand.servers.web.live import Table
-from countermand.servers.web.sagas import follow_saga, read_view
-from countermand.servers.web.site import Call
+from countermand.saga.recovery.saga_reader import SagaNotFound
+from countermand.servers.access.users import MESSAGE_COST, AuthenticatedUser, Permission, owner_of_session
+from countermand.servers.web.live_topics import TopicState
+from countermand.servers.web.saga_detail import follow_saga, read_view
+from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import SagaView
 
 RETRY_AFTER = 0.3
@@ -49,7 +49,7 @@ _LONGEST_NAME = 39
 """The longest conversation name that fits in a 64-character id with the owner's digest; enough for a UUID."""
 
 
-class _Start(BaseModel):
+class _SessionInputFields(BaseModel):
     """The part of ``SessionInput`` that a session carries over when it continues as new.
 
     Attributes:
@@ -62,21 +62,21 @@ class _Start(BaseModel):
 
 
 @dataclass
-class SessionReader:
-    """Writes a session to a table: ``turn/<number>`` has a turn's saga, ``words/<saga id>`` what its model says.
+class SessionTopicProducer:
+    """Publishes a session: ``turn/<number>`` has a turn's saga, ``words/<saga id>`` what its model says.
 
     Attributes:
         client: Connected with ``CountermandPlugin``.
         feed: The feed of the sessions.
         session: The session.
-        table: Where to write.
-        with_errors: Whether its readers may see the text of exceptions.
+        topic: Where to publish.
+        with_errors: Whether its subscribers may see the text of exceptions.
     """
 
     client: Client
-    feed: Feed
+    feed: SessionFeed
     session: str
-    table: Table
+    topic: TopicState
     with_errors: bool
     _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
     _saga_of_turn: dict[int, str] = field(default_factory=dict[int, str])
@@ -104,7 +104,7 @@ class SessionReader:
                 # A history also ends when its session continues as new. The loop then follows the next run.
                 described = await self.client.get_workflow_handle(self.session).describe()
                 if described.close_time is not None:
-                    self.table.put("closed", value=True)
+                    self.topic.put("closed", value=True)
                     return
             except RPCError as error:
                 # A new conversation has no workflow before its first message.
@@ -115,7 +115,7 @@ class SessionReader:
     async def _newest_turn(self, events: Sequence[HistoryEvent]) -> int:
         """The number of the newest turn that was started, in this run of the session or before it."""
         given = events[0].workflow_execution_started_event_attributes.input.payloads
-        (start,) = await self.client.data_converter.decode(given, [_Start])
+        (start,) = await self.client.data_converter.decode(given, [_SessionInputFields])
         turns: list[int] = []
         for event in events:
             # For each turn, the session starts the child ``<session>/m<turn>``. In other events, this id is empty.
@@ -218,9 +218,9 @@ class SessionReader:
         return f"{self.session}/t{turn}"
 
     def _put(self, turn: int, view: SagaView) -> None:
-        """Publish a turn, and note its saga. That has another id than the turn if it spans several turns."""
+        """Publish a turn, and record its saga's id, which differs from the turn's if the saga spans turns."""
         self._saga_of_turn[turn] = view.transaction or view.id
-        self.table.put(f"turn/{turn}", view.shown(with_errors=self.with_errors))
+        self.topic.put(f"turn/{turn}", view.shown(with_errors=self.with_errors))
 
     async def _read_words(self) -> None:
         """Collect the words of each answer. Without Redis, pages show an answer when its turn has ended."""
@@ -230,7 +230,7 @@ class SessionReader:
                 if isinstance(event, FeedEvent) and event.kind == TEXT:
                     saga = str(event.data.get("saga", ""))
                     words[saga] = words.get(saga, "") + str(event.data.get("text", ""))
-                    self.table.put(f"words/{saga}", words[saga])
+                    self.topic.put(f"words/{saga}", words[saga])
             # ``tail`` ends only if Redis becomes unavailable. The next round reads the feed from its beginning.
             await asyncio.sleep(FEED_RETRY)
 
@@ -241,15 +241,15 @@ class SessionReader:
 # a new conversation is its name and a digest of its owner: no one can take, or race for, the id of another.
 
 
-async def find(call: Call, name: str, permission: Permission, *, must_exist: bool = False) -> str:
+async def find(call: RequestContext, name: str, permission: Permission, *, must_exist: bool = False) -> str:
     """The id of the conversation that a user means by a name or an id. It may have no message yet.
 
     Raises:
-        NotFound: It is the id of a conversation beyond the user's reach, or of none although it ``must_exist``.
+        NotFound: It is the id of a conversation outside the user's scope, or of none although it ``must_exist``.
     """
     session = NAME.validate_python(name)
     owner = await owner_of_session(call.site.client, session)
-    # Another user's id is refused even if it is unused: the answer must not tell which conversations they have.
+    # Another user's id is refused even if it is unused: the response must not reveal which conversations they have.
     has_owner_suffix = re.search(r"\.[0-9a-f]{24}$", session) is not None
     is_foreign_id = has_owner_suffix and not session.endswith(_suffix(call.user))
 
@@ -264,16 +264,16 @@ async def find(call: Call, name: str, permission: Permission, *, must_exist: boo
     return session
 
 
-def name_of(session: str, user: User) -> str:
+def name_of(session: str, user: AuthenticatedUser) -> str:
     """The name that a user gave to a conversation."""
     return session.removesuffix(_suffix(user))
 
 
-async def chat_of(call: Call, name: str) -> Chat:
-    """Return the ``Chat`` for one of the user's own conversations, and charge one message to the user's quota.
+async def chat_of(call: RequestContext, name: str) -> ChatClient:
+    """Return the ``ChatClient`` for one of the user's own conversations, and charge one message to the user's quota.
 
     Raises:
-        Denied: The conversation is another user's, or the user has sent too many messages.
+        RequestDenied: The conversation is another user's, or the user has sent too many messages.
         SessionClosed: It began with another graph.
     """
     session = await find(call, name, Permission.CHAT)
@@ -283,7 +283,7 @@ async def chat_of(call: Call, name: str) -> Chat:
     return chat
 
 
-def _suffix(user: User) -> str:
+def _suffix(user: AuthenticatedUser) -> str:
     """Return the end of the ids of a user's conversations, which keeps them apart from those of other users."""
     return "." + _digest(f"{user.tenant}/{user.name}")
 

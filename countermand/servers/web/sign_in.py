@@ -1,7 +1,7 @@
 """Browser sign-in, with a token or through an identity provider.
 
 Either way, the browser gets a cookie with its user and a session id, signed by this server. A signature alone could not
-be withdrawn, so the id is also listed in the database (``SignIns``), and the cookie is valid only while it is listed.
+be invalidated, so the cookie is valid only while its id is also listed in ``BrowserSessionStore``.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from starlette.responses import JSONResponse, PlainTextResponse, RedirectRespons
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from countermand.servers.access.failures import response_to
-from countermand.servers.access.oidc import IdentityProvider, SignIn
-from countermand.servers.access.users import Denied, NotFound, NotSignedIn, User, token_hash
-from countermand.servers.web.site import Site
+from countermand.servers.access.oidc import IdentityProvider, SignInAttempt
+from countermand.servers.access.users import AuthenticatedUser, NotFound, NotSignedIn, RequestDenied, token_hash
+from countermand.servers.web.site import SiteContext
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -50,16 +50,16 @@ HEADERS = {
 """Security headers for every response. They keep text from a model, a provider or a user from running as a script."""
 
 
-class _Session(BaseModel):
+class _SessionCookie(BaseModel):
     """The content of a browser's cookie. ``token`` is the hash of the user's static token, if any."""
 
     id: str
-    user: User
+    user: AuthenticatedUser
     token: str | None
 
 
-async def user_of(site: Site, request: Request) -> User:
-    """The user of a request, by its bearer token or else its cookie. Raises ``Denied``."""
+async def user_of(site: SiteContext, request: Request) -> AuthenticatedUser:
+    """The user of a request, by its bearer token or else its cookie. Raises ``RequestDenied``."""
     if "authorization" in request.headers:
         return await site.access.identify(_bearer(request))
     session = _session_of(site, request)
@@ -71,13 +71,13 @@ async def user_of(site: Site, request: Request) -> User:
     return user
 
 
-def _session_of(site: Site, request: Request) -> _Session | None:
+def _session_of(site: SiteContext, request: Request) -> _SessionCookie | None:
     """Return the session in a request's cookie, if this server has signed it. It may have ended since."""
     cookie = request.cookies.get(_cookie_name(site, request, _SESSION), "")
-    return _verified(site, cookie, _Session)
+    return _verified(site, cookie, _SessionCookie)
 
 
-def _current_user(site: Site, session: _Session) -> User | None:
+def _current_user(site: SiteContext, session: _SessionCookie) -> AuthenticatedUser | None:
     """A session's user, unless their token or their provider has been removed. A token's role may have changed."""
     if session.token is None:
         # The identity provider has signed this user in, so the cookie is the only record of the user.
@@ -88,12 +88,12 @@ def _current_user(site: Site, session: _Session) -> User | None:
     return user.model_copy(update={"expires": session.user.expires})
 
 
-async def methods(site: Site, _request: Request) -> Response:
+async def methods(site: SiteContext, _request: Request) -> Response:
     """List the ways to sign in that this server offers."""
     return JSONResponse({"provider": site.access.provider is not None, "token": bool(site.access.users)})
 
 
-async def with_token(site: Site, request: Request) -> Response:
+async def with_token(site: SiteContext, request: Request) -> Response:
     """Exchange a valid bearer token for a session. A browser sends its cookie by itself, and no script can read it."""
     user = await site.access.identify(_bearer(request))
     digest = token_hash(_bearer(request))
@@ -102,18 +102,18 @@ async def with_token(site: Site, request: Request) -> Response:
     return await _with_session(JSONResponse({}), site, request, user, static_token)
 
 
-async def to_provider(site: Site, request: Request) -> Response:
+async def to_provider(site: SiteContext, request: Request) -> Response:
     """Send the browser to the identity provider."""
     url, attempt = await _provider(site).begin_sign_in(site.url_for(request) + CALLBACK)
     signed = _signed(site, attempt, _SIGN_IN_SECONDS)
     return _with_cookie(RedirectResponse(url, 303), site, request, _SIGN_IN, signed, seconds=_SIGN_IN_SECONDS)
 
 
-async def from_provider(site: Site, request: Request) -> Response:
+async def from_provider(site: SiteContext, request: Request) -> Response:
     """Start the session of a browser that returns from the identity provider."""
     try:
         user = await _returned_user(site, request)
-    except Denied as error:
+    except RequestDenied as error:
         return PlainTextResponse(f"You are not signed in: {error}.", error.status)
     # The session outlasts the ID token, which only proves the sign-in.
     user = user.model_copy(update={"expires": None})
@@ -121,43 +121,45 @@ async def from_provider(site: Site, request: Request) -> Response:
     return _with_cookie(response, site, request, _SIGN_IN, "", seconds=0)
 
 
-async def sign_out(site: Site, request: Request) -> Response:
+async def sign_out(site: SiteContext, request: Request) -> Response:
     """End the browser's session, so that no copy of its cookie is valid any more, and delete the cookie."""
     await _end_session(site, request)
     return _with_cookie(JSONResponse({}), site, request, _SESSION, "", seconds=0)
 
 
-async def _with_session(response: Response, site: Site, request: Request, user: User, token: str | None) -> Response:
+async def _with_session(
+    response: Response, site: SiteContext, request: Request, user: AuthenticatedUser, token: str | None
+) -> Response:
     """Begin a session, and add its cookie to a response. The session ends no later than the user's token."""
     # The new cookie replaces an earlier one, so a later sign-out could no longer end the earlier session.
     await _end_session(site, request)
     expires = min(time.time() + SESSION_SECONDS, user.expires or math.inf)
     session_id = await asyncio.to_thread(site.sign_ins.begin, expires)
-    session = _Session(id=session_id, user=user.model_copy(update={"expires": expires}), token=token)
+    session = _SessionCookie(id=session_id, user=user.model_copy(update={"expires": expires}), token=token)
     seconds = math.ceil(expires - time.time())
     return _with_cookie(response, site, request, _SESSION, _signed(site, session, seconds), seconds=seconds)
 
 
-async def _end_session(site: Site, request: Request) -> None:
+async def _end_session(site: SiteContext, request: Request) -> None:
     if session := _session_of(site, request):
         await asyncio.to_thread(site.sign_ins.end, session.id)
 
 
-async def _returned_user(site: Site, request: Request) -> User:
-    """Return the user whom the provider has sent back with a code. Raises ``Denied``."""
+async def _returned_user(site: SiteContext, request: Request) -> AuthenticatedUser:
+    """Return the user whom the provider has sent back with a code. Raises ``RequestDenied``."""
     provider = _provider(site)
-    answer = request.query_params
+    params = request.query_params
     cookie = request.cookies.get(_cookie_name(site, request, _SIGN_IN), "")
-    attempt = _verified(site, cookie, SignIn)
+    attempt = _verified(site, cookie, SignInAttempt)
     # The state proves that this browser began the sign-in. Otherwise a link could sign a victim in as someone else.
-    if attempt is None or not hmac.compare_digest(attempt.state.encode(), answer.get("state", "").encode()):
+    if attempt is None or not hmac.compare_digest(attempt.state.encode(), params.get("state", "").encode()):
         raise NotSignedIn("this sign-in has expired, or began in another browser: open the page again")
-    if "code" not in answer:
-        raise NotSignedIn(f"the identity provider answered {answer.get('error', 'without a code')}")
-    return await provider.finish_sign_in(site.url_for(request) + CALLBACK, answer["code"], attempt)
+    if "code" not in params:
+        raise NotSignedIn(f"the identity provider answered {params.get('error', 'without a code')}")
+    return await provider.finish_sign_in(site.url_for(request) + CALLBACK, params["code"], attempt)
 
 
-def _provider(site: Site) -> IdentityProvider:
+def _provider(site: SiteContext) -> IdentityProvider:
     if site.access.provider is None:
         raise NotFound("identity provider")
     return site.access.provider
@@ -168,12 +170,14 @@ def _bearer(request: Request) -> str:
     return token if scheme.lower() == "bearer" else ""
 
 
-def _cookie_name(site: Site, request: Request, name: str) -> str:
+def _cookie_name(site: SiteContext, request: Request, name: str) -> str:
     """Return a cookie's name. With TLS it gets the prefix that keeps other subdomains from setting it."""
     return f"__Host-{name}" if site.url_for(request).startswith("https:") else name
 
 
-def _with_cookie(response: Response, site: Site, request: Request, name: str, value: str, *, seconds: int) -> Response:
+def _with_cookie(
+    response: Response, site: SiteContext, request: Request, name: str, value: str, *, seconds: int
+) -> Response:
     """Set a cookie that no script can read. With ``seconds=0``, the browser deletes it."""
     # The provider's redirect comes from another website, and must carry the cookie of the attempt.
     same_site: Literal["lax", "strict"] = "lax" if name == _SIGN_IN else "strict"
@@ -183,17 +187,17 @@ def _with_cookie(response: Response, site: Site, request: Request, name: str, va
     return response
 
 
-def _key(site: Site, model: type[BaseModel]) -> OctKey:
+def _key(site: SiteContext, model: type[BaseModel]) -> OctKey:
     """Derive the signing key for one kind of cookie, so that no cookie is valid as another kind."""
     return OctKey.import_key(hmac.digest(site.secret.encode(), f"cookie {model.__name__}".encode(), "sha256"))
 
 
-def _signed(site: Site, value: BaseModel, seconds: int) -> str:
+def _signed(site: SiteContext, value: BaseModel, seconds: int) -> str:
     claims = {"exp": int(time.time()) + seconds, "value": value.model_dump(mode="json")}
     return jwt.encode({"alg": "HS256"}, claims, _key(site, type(value)))
 
 
-def _verified(site: Site, cookie: str, model: type[ModelT]) -> ModelT | None:
+def _verified(site: SiteContext, cookie: str, model: type[ModelT]) -> ModelT | None:
     """Return the value in a cookie from ``_signed``; None if the cookie is missing, forged or expired."""
     with suppress(JoseError, ValueError, TypeError):
         claims = jwt.decode(cookie, _key(site, model), algorithms=["HS256"]).claims
@@ -205,7 +209,7 @@ def _verified(site: Site, cookie: str, model: type[ModelT]) -> ModelT | None:
 # The checks that keep other websites out.
 
 
-class SameOrigin:
+class SameOriginMiddleware:
     """Rejects requests from other websites, and sends the security headers.
 
     Args:
@@ -231,7 +235,7 @@ class SameOrigin:
             await send(message)
 
         problem = self._problem(Headers(scope=scope))
-        app = response_to(Denied(problem)) if problem else self._app
+        app = response_to(RequestDenied(problem)) if problem else self._app
         await app(scope, receive, send_with_headers)
 
     def _problem(self, headers: Headers) -> str:

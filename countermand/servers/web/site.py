@@ -1,4 +1,4 @@
-"""What the page's server was started with. No request can change any of it."""
+"""The web server's shared context, and a request with its authenticated user."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -6,22 +6,22 @@ from pathlib import Path
 from starlette.requests import Request
 from temporalio.client import Client
 
-from countermand.agents.chat.client import Chat
-from countermand.cache.feed import Feed
-from countermand.saga.audit.chain import Signer
-from countermand.saga.model.extensions import Simulator
+from countermand.agents.chat.client import ChatClient
+from countermand.cache.session_feed import SessionFeed
+from countermand.saga.audit.chain import AuditSigner
+from countermand.saga.model.toolset_extensions import Simulator
 from countermand.servers.access.control import AccessControl
-from countermand.servers.access.sign_ins import SignIns
-from countermand.servers.access.users import User
-from countermand.servers.web.live import Topics
+from countermand.servers.access.sign_ins import BrowserSessionStore
+from countermand.servers.access.users import AuthenticatedUser
+from countermand.servers.web.live_topics import TopicBroker
 
 
 @dataclass(frozen=True, kw_only=True)
-class Site:
+class SiteContext:
     """The web server's configuration, and its connections to the data that the page shows.
 
     Attributes:
-        template: The ``Chat`` whose graph, model and options are used for everything that the page starts.
+        template: The ``ChatClient`` whose graph, model and options are used for everything that the page starts.
         feed: The sessions' feed.
         access: Authenticates users and enforces their quotas.
         secret: Signs the cookies.
@@ -38,21 +38,21 @@ class Site:
         topics: The live topics that open pages are subscribed to.
     """
 
-    template: Chat
-    feed: Feed
+    template: ChatClient
+    feed: SessionFeed
     access: AccessControl
     secret: str = field(repr=False)
-    sign_ins: SignIns
+    sign_ins: BrowserSessionStore
     callback_secret: str = field(default="", repr=False)
     hosts: frozenset[str]
     url: str = ""
     state_folder: Path
     audit_database: str = field(default="", repr=False)
-    approver: Signer | None = None
+    approver: AuditSigner | None = None
     temporal_ui: str | None = None
     simulator: Simulator | None = None
     users_answer: bool = False
-    topics: Topics = field(default_factory=Topics, init=False)
+    topics: TopicBroker = field(default_factory=TopicBroker, init=False)
 
     @property
     def client(self) -> Client:
@@ -65,9 +65,9 @@ class Site:
 
 
 @dataclass(frozen=True)
-class Call:
+class RequestContext:
     """A request that was admitted, and its user."""
 
-    site: Site
-    user: User
+    site: SiteContext
+    user: AuthenticatedUser
     request: Request

@@ -13,30 +13,30 @@ from pathlib import PurePath
 
 from pydantic import Field, JsonValue
 
-from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.amendments import find_duplicates
-from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
-from countermand.agents.swarm.snapshot import read_start_state
-from countermand.agents.swarm.state import SwarmSettings
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import find_duplicates
+from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, read_batch
+from countermand.agents.batch.snapshot import read_start_state
+from countermand.agents.batch.state import BatchSettings
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
 from countermand.servers.web.endpoints import key_of
-from countermand.servers.web.site import Call
+from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 
 MAX_BYTES = 8 * 2**20
 _SHOWN = 20
 
 
-class Upload(Frozen):
+class BatchUpload(FrozenModel):
     """A file of JSON lines or CSV."""
 
     name: str = Field(min_length=1, max_length=255)
     content: str
 
 
-async def check(call: Call, upload: Upload) -> JsonValue:
+async def check(call: RequestContext, upload: BatchUpload) -> JsonValue:
     """Validate a batch file and return a preview of its lines and problems. Nothing is started."""
     batch = await _read(call, upload)
     batch_id = await _batch_id(call, upload, batch)
@@ -50,7 +50,7 @@ async def check(call: Call, upload: Upload) -> JsonValue:
     }
 
 
-async def start(call: Call, upload: Upload) -> JsonValue:
+async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
     """Run the file with the server's graph and model, unless any of its lines is invalid."""
     batch = await _read(call, upload)
     if batch.bad:
@@ -66,39 +66,39 @@ async def start(call: Call, upload: Upload) -> JsonValue:
     if not key_of(call):
         await _refuse_duplicates(call, upload, batch_id, batch)
 
-    settings = SwarmSettings(
+    settings = BatchSettings(
         model=chat.model,
         graph=chat.graph,
         principal=call.user.principal,
         options=chat.options,
     )
-    queue = swarms.queue_of_swarms(chat.task_queue)
-    started = await swarms.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
+    queue = batches.queue_of_batches(chat.task_queue)
+    started = await batches.start(chat.client, batch_id, batch.lines, settings, task_queue=queue)
     return {"batch": batch_id, "started": started}
 
 
-async def _refuse_duplicates(call: Call, upload: Upload, batch_id: str, batch: Batch) -> None:
-    """Raise ``SwarmConflict`` if a renamed file would place the lines of another batch again."""
+async def _refuse_duplicates(call: RequestContext, upload: BatchUpload, batch_id: str, batch: ParsedBatchFile) -> None:
+    """Raise ``BatchConflict`` if a renamed file would execute the lines of another batch again."""
     if duplicates := await find_duplicates(call.site.client, batch_id, batch.lines, tenant=call.user.tenant):
-        raise swarms.SwarmConflict(
-            f"{upload.name}: {duplicates}: remove them, or give them new ids to place them again; nothing was started"
+        raise batches.BatchConflict(
+            f"{upload.name}: {duplicates}: remove them, or give them new ids to run them again; nothing was started"
         )
 
 
-async def check_policy(call: Call, batch_id: str) -> None:
+async def check_policy(call: RequestContext, batch_id: str) -> None:
     """Check that an existing batch began under the server's policy; continuing it could bypass a stricter one.
 
     Raises:
-        SwarmConflict: The batch began under another policy.
+        BatchConflict: The batch began under another policy.
     """
     began = await read_start_state(call.site.client, batch_id)
     if began is not None and began.settings.graph.policy != call.site.template.graph.policy:
-        raise swarms.SwarmConflict(
+        raise batches.BatchConflict(
             f"batch {batch_id!r} began under another policy: upload only the lines that are left, under another name"
         )
 
 
-async def _read(call: Call, upload: Upload) -> Batch:
+async def _read(call: RequestContext, upload: BatchUpload) -> ParsedBatchFile:
     """Parse an uploaded file. Unlike on the command line, a line may choose neither its model nor its attempts."""
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
     file = io.BytesIO(upload.content.encode())
@@ -108,18 +108,18 @@ async def _read(call: Call, upload: Upload) -> Batch:
     reason = "the server chooses it: remove this field"
     for line in batch.lines:
         if line.model is not None:
-            bad.append(BadLine(number=line.number, field="model", reason=reason))
+            bad.append(InvalidBatchLine(number=line.number, field="model", reason=reason))
         if line.max_attempts is not None:
-            bad.append(BadLine(number=line.number, field="max_attempts", reason=reason))
+            bad.append(InvalidBatchLine(number=line.number, field="max_attempts", reason=reason))
     bad.sort(key=lambda line: line.number)
-    return Batch(lines=batch.lines, bad=tuple(bad))
+    return ParsedBatchFile(lines=batch.lines, bad=tuple(bad))
 
 
-async def _batch_id(call: Call, upload: Upload, batch: Batch) -> str:
+async def _batch_id(call: RequestContext, upload: BatchUpload, batch: ParsedBatchFile) -> str:
     """Return the id of an upload's batch: by the request's idempotency key, or else by its tenant and file name."""
     if key := key_of(call):
         chat = call.site.template
-        return await swarms.batch_of_request(
+        return await batches.batch_of_request(
             chat.client, key, batch.lines, application=chat.task_queue, principal=call.user.principal
         )
     # The stem is for readers, and the digest keeps tenants apart. Together they fit an id of 64 characters.

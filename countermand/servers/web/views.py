@@ -11,30 +11,30 @@ from markdown_it.tree import SyntaxTreeNode
 from pydantic import BaseModel, Field, JsonValue
 from temporalio.client import Client
 
-from countermand.agents.messages import Withdrawn
-from countermand.saga.history.requests import if_found
+from countermand.agents.messages import WithdrawnTurns
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.model.exception_formatting import without_json
 from countermand.saga.model.masking import masked_json
+from countermand.saga.model.model_budgets import ModelUsage
 from countermand.saga.model.reports import (
     UNFINISHED,
     ApprovalRequest,
-    Cause,
-    Compensation,
+    CompensationStatus,
     LockWait,
     PendingStep,
     Residual,
+    RollbackCause,
     SagaReport,
     SagaState,
     StepReport,
 )
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.tool_descriptor import describe_undo
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
-from countermand.saga.model.usage import Usage
-from countermand.saga.model.values import kind_of
-from countermand.saga.model.wording import without_json
-from countermand.saga.policy.approvals import describe_undo
-from countermand.saga.records.lines import amount_of
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, ProbeAnswer
+from countermand.saga.records.search import amount_of
 from countermand.servers.access.users import owner_of_session
 
 _EARLIER_TURNS = 10
@@ -44,10 +44,10 @@ _MAX_CHARACTERS = 50_000
 _MAX_DEPTH = 20
 
 
-class UndoView(Frozen):
-    """The undo of a step. ``no`` is its place in the rollback, from 1."""
+class UndoView(FrozenModel):
+    """The undo of a step. ``no`` is its position in the rollback, from 1."""
 
-    state: Compensation
+    state: CompensationStatus
     no: int | None
     how: str
     started: datetime | None
@@ -56,25 +56,25 @@ class UndoView(Frozen):
     vouched_by: str
 
 
-class Subject(Frozen):
+class ReferencedObjectView(FrozenModel):
     """An earlier result that says what an id in a call stands for."""
 
     tool: str
     result: JsonObject
 
 
-class StepView(Frozen):
+class StepView(FrozenModel):
     """A step, with its undo. ``outcome`` is None while the call runs or waits for an approval."""
 
     no: int
     tool: str
     agent: str | None
     rule: str
-    effect: Effect | None
+    effect: EffectKind | None
     args: JsonObject
     result: JsonObject | None
     message: str
-    outcome: Outcome | None
+    outcome: CallOutcome | None
     attempts: int
     probe: ProbeAnswer | None
     money: str
@@ -85,17 +85,17 @@ class StepView(Frozen):
     lock_wait: LockWait | None = None
     pending: PendingStep | None = None
     queued: bool = False
-    subjects: tuple[Subject, ...] = ()
+    subjects: tuple[ReferencedObjectView, ...] = ()
     refused: bool = Field(default=False, exclude=True, description="Whether ``message`` is a tool's own refusal.")
 
 
-class SagaView(Frozen):
+class SagaView(FrozenModel):
     """A saga as pages show it, ``running`` until it has a final state. The last fields are set for turns only."""
 
     id: str
     state: SagaState | None
     running: bool
-    cause: Cause | None
+    cause: RollbackCause | None
     cancelled: bool
     steps: tuple[StepView, ...]
     residuals: tuple[Residual, ...]
@@ -104,12 +104,12 @@ class SagaView(Frozen):
     summary: str = ""
     transaction: str = Field(default="", description="The id of the turn's saga, if that can span several turns.")
     said: str = ""
-    withdrawn: Withdrawn | None = None
+    withdrawn: WithdrawnTurns | None = None
     by: str | None = None
     text: str = ""
     answer: tuple[JsonValue, ...] = ()
     ending: str = ""
-    usage: Usage | None = None
+    usage: ModelUsage | None = None
 
     def shown(self, *, with_errors: bool) -> JsonObject:
         """Return the view as JSON values. Without ``with_errors``, as for customers, exception texts are removed."""
@@ -218,7 +218,7 @@ def _with_history(view: StepView, recorded: RecordedStep, tools: Toolset, *, is_
             "ended": recorded.ended,
             "pending": recorded.pending if may_be_pending else None,
             # Once an undo has begun, the message may be that undo's error.
-            "refused": recorded.outcome is Outcome.REFUSED and not undo_has_begun,
+            "refused": recorded.outcome is CallOutcome.REFUSED and not undo_has_begun,
         }
     )
 
@@ -227,7 +227,7 @@ def _undo_view(tool: ToolSpec | None, recorded: RecordedStep | None, report: Ste
     # The report is the saga's current state, which the history may lag behind. Only the history has the times.
     newest = report or recorded
     return UndoView(
-        state=newest.compensation if newest else Compensation.NONE,
+        state=newest.compensation if newest else CompensationStatus.NONE,
         no=newest.undo_no if newest else None,
         how=describe_undo(tool) if tool else "",
         started=recorded.undo_started if recorded else None,
@@ -242,9 +242,9 @@ def is_final(state: SagaState | None) -> bool:
     return state is not None and state not in UNFINISHED
 
 
-def total(usage: Mapping[str, Usage]) -> Usage | None:
+def total(usage: Mapping[str, ModelUsage]) -> ModelUsage | None:
     """The usage of all models together."""
-    return reduce(Usage.plus, usage.values(), Usage()) if usage else None
+    return reduce(ModelUsage.plus, usage.values(), ModelUsage()) if usage else None
 
 
 def as_json(view: BaseModel) -> JsonObject:
@@ -260,14 +260,14 @@ def without_secrets(value: JsonObject) -> JsonObject:
 # What a call is about. Its arguments are often only ids, such as a quote's; earlier results say what those are.
 
 
-async def subjects_of(client: Client, saga_id: str, args: JsonObject) -> tuple[Subject, ...]:
+async def referenced_objects(client: Client, saga_id: str, args: JsonObject) -> tuple[ReferencedObjectView, ...]:
     """Return the earlier tool results that introduced the ids in ``args``, following ids transitively; oldest first.
 
     For ``pay(quote_id="q1")``, that is the result of the call that returned ``q1``, which has the item and its price.
     The results come from tools, never from a model, which could describe one purchase and make another.
     """
     unexplained = _ids(args)
-    subjects: list[Subject] = []
+    subjects: list[ReferencedObjectView] = []
     async with aclosing(_steps_backwards(client, saga_id)) as steps:
         while unexplained:
             step = await anext(steps, None)
@@ -278,7 +278,7 @@ async def subjects_of(client: Client, saga_id: str, args: JsonObject) -> tuple[S
             # A result that only repeats an id from its own arguments has not introduced that id.
             introduced = unexplained & (_ids(step.result) - _ids(step.args))
             if introduced:
-                subjects.insert(0, Subject(tool=step.tool, result=without_secrets(step.result)))
+                subjects.insert(0, ReferencedObjectView(tool=step.tool, result=without_secrets(step.result)))
                 unexplained = (unexplained - introduced) | _ids(step.args)
     return tuple(subjects)
 

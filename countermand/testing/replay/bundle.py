@@ -1,4 +1,4 @@
-"""A bundle: the record of a graph's run in one readable file, with its input, its model's answers and its steps."""
+"""A bundle: the record of a graph's run in one readable file, with its input, its model's responses and its steps."""
 
 import json
 from collections.abc import Iterator
@@ -10,21 +10,26 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand._files import reading_file
-from countermand.agents.calls.recorder import ModelCall, RecordedRuns, ToolCall, for_recording
-from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.langgraph.transaction.run_recorder import (
+    RecordedModelCall,
+    RecordedRuns,
+    RecordedToolCall,
+    for_recording,
+)
 from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
 from countermand.saga.model.activity_inputs import PriceInput
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.key_formats import require_detector
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import without_keys
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.types import ANONYMOUS, Frozen, JsonObject, Outcome, Principal
-from countermand.saga.model.values import EXACT_VALUE, load, violation
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.replacements import Replacements
-from countermand.tools.adapters.results import ExternalResult
+from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
+from countermand.saga.model.secret_formats import require_detector
+from countermand.saga.model.serialization import EXACT_VALUE, load, violation
+from countermand.saga.model.types import ANONYMOUS, CallOutcome, FrozenModel, JsonObject, Principal
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.testing.generated_values import GeneratedValueMap
+from countermand.tools.adapters.result_serialization import UntypedResult
 
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
@@ -32,10 +37,10 @@ CONTAINS = (
 )
 
 Undo = Literal["none", "done", "nothing to undo", "failed"]
-_UNDOS: dict[Compensation, Undo] = {
-    Compensation.NONE: "none",
-    Compensation.DONE: "done",
-    Compensation.NOOP: "nothing to undo",
+_UNDOS: dict[CompensationStatus, Undo] = {
+    CompensationStatus.NONE: "none",
+    CompensationStatus.DONE: "done",
+    CompensationStatus.NOOP: "nothing to undo",
 }
 
 
@@ -43,12 +48,12 @@ class BundleInvalid(CountermandError):
     """A file is not a bundle that can be run; the message names the file and the reason, in one line."""
 
 
-class BundledStep(Frozen):
+class BundledStep(FrozenModel):
     """A saga's step as a bundle stores it. An undo that is still being retried counts as ``failed``."""
 
     tool: str
     args: JsonObject
-    outcome: Outcome
+    outcome: CallOutcome
     undo: Undo
     result: JsonObject | None = None
     message: str = ""
@@ -66,7 +71,7 @@ class BundledStep(Frozen):
         return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, "price": price, **masked})
 
 
-class Bundle(Frozen):
+class ReplayBundle(FrozenModel):
     """The recorded inputs and actions of a graph in one saga. A replay compares ``steps``, ``state`` and ``cause``.
 
     Attributes:
@@ -124,7 +129,7 @@ def _without_keys(value: JsonValue) -> JsonValue:
             return value
 
 
-async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> Bundle:
+async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> ReplayBundle:
     """The bundle of a saga, from its history and its recorded runs. A later revocation is not part of it."""
     saga = await read_saga(client, saga_id)
     prices = await _prices(client, saga_id)
@@ -144,7 +149,7 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
         state = SagaState.NEEDS_ATTENTION if has_failed_undo else SagaState.COMPENSATED
 
     workflow = await client.get_workflow_handle(saga_id).describe()
-    return Bundle(
+    return ReplayBundle(
         contains=CONTAINS,
         graph=graph,
         saga=saga_id,
@@ -168,8 +173,8 @@ async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
         completed = event.activity_task_completed_event_attributes
         tool, _, kind = scheduled.activity_type.name.rpartition(".")
         if kind == "price":
-            question = await decode(client.data_converter, scheduled.input, PriceInput)
-            calls_by_event_id[event.event_id] = (tool, json.dumps(question.args))
+            price_input = await decode(client.data_converter, scheduled.input, PriceInput)
+            calls_by_event_id[event.event_id] = (tool, json.dumps(price_input.args))
         elif completed.result.payloads:
             call = calls_by_event_id.get(scheduled_event_id(event))
             if call:
@@ -177,7 +182,7 @@ async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
     return prices
 
 
-def load_bundle(path: Path) -> Bundle:
+def load_bundle(path: Path) -> ReplayBundle:
     """Read a bundle, and reject what would otherwise fail in the middle of its run.
 
     Raises:
@@ -188,7 +193,7 @@ def load_bundle(path: Path) -> Bundle:
     if path.exists() and not path.is_file():
         raise _invalid(f"{name}: not a regular file")
     with reading_file(name, _invalid):
-        bundle = Bundle.model_validate_json(path.read_text("utf-8"))
+        bundle = ReplayBundle.model_validate_json(path.read_text("utf-8"))
     if problem := next(_problems(bundle), None):
         raise _invalid(f"{name}: {problem}")
     return bundle
@@ -198,42 +203,42 @@ def _invalid(problem: str) -> BundleInvalid:
     return BundleInvalid(f"{as_one_line(problem)}. 'countermand replay record' writes a bundle")
 
 
-def _problems(bundle: Bundle) -> Iterator[str]:
+def _problems(bundle: ReplayBundle) -> Iterator[str]:
     """Yield what a recording can't contain, although its schema allows it. Each text begins with the field."""
     if not bundle.runs.inputs or bundle.runs.inputs[0].state is None:
         yield "runs.inputs: the graph's first input is missing"
-    for place, step in enumerate(bundle.steps):
+    for index, step in enumerate(bundle.steps):
         # A saga refuses values that JSON can't carry exactly, such as huge integers, and values nested too deeply.
         why = violation(step.args) or violation(step.result)
         if why:
-            yield f"steps.{place}: {why}"
-    for place, model_call in enumerate(bundle.runs.model_calls):
-        if not _has_valid_answer(model_call):
-            yield f"runs.model_calls.{place}: neither an answer of a model nor an error"
-    for place, tool_call in enumerate(bundle.runs.tool_calls):
+            yield f"steps.{index}: {why}"
+    for index, model_call in enumerate(bundle.runs.model_calls):
+        if not _has_valid_response(model_call):
+            yield f"runs.model_calls.{index}: neither an answer of a model nor an error"
+    for index, tool_call in enumerate(bundle.runs.tool_calls):
         if not _has_valid_result(tool_call):
-            yield f"runs.tool_calls.{place}: neither a result of a tool nor an error"
+            yield f"runs.tool_calls.{index}: neither a result of a tool nor an error"
 
 
-def _has_valid_answer(call: ModelCall) -> bool:
-    """Whether a replay could turn a recorded model call into an answer or an error. This tries to build the answer."""
+def _has_valid_response(call: RecordedModelCall) -> bool:
+    """Whether a replay could build a response or an error from a recorded model call."""
     if call.answer is None:
         return call.error is not None
     try:
-        Replacements().in_answer(call.answer)
+        GeneratedValueMap().apply_to_response(call.answer)
     except (ValueError, TypeError, LookupError, AttributeError):
         return False
     # The usage reaches the saga, whose audit log takes only numbers that JSON carries exactly.
     return violation(call.answer.get("usage_metadata")) is None
 
 
-def _has_valid_result(call: ToolCall) -> bool:
+def _has_valid_result(call: RecordedToolCall) -> bool:
     """Whether a replay could turn a recorded tool call into a result or an error. This tries to build the result."""
     try:
         if call.message is not None:
             ToolMessage.model_validate(call.message | {"tool_call_id": ""})
         elif call.error is None:
-            load(ExternalResult, call.result or {})
+            load(UntypedResult, call.result or {})
     except (ValueError, TypeError, LookupError):
         return False
     return True

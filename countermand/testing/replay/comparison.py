@@ -8,27 +8,27 @@ from itertools import chain, islice
 
 from pydantic import JsonValue
 
-from countermand.agents.calls.recorder import ToolCall
+from countermand.agents.langgraph.transaction.run_recorder import RecordedToolCall
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import JsonObject, Outcome
-from countermand.saga.model.values import EXACT_VALUE
-from countermand.testing.replay.bundle import Bundle, BundledStep
-from countermand.testing.replay.player import Player, diff_of
+from countermand.saga.model.serialization import EXACT_VALUE
+from countermand.saga.model.types import CallOutcome, JsonObject
+from countermand.testing.replay.bundle import BundledStep, ReplayBundle
+from countermand.testing.replay.player import ToolResultPlayer, diff_of
 
 RECORD_AGAIN = "If this is intended, record it again. 'pytest --record-again' does so with the real model and tools."
 
 
 @dataclass(frozen=True)
-class Comparison:
+class ReplayComparison:
     """A recorded run, ``then``, and its replay, ``now``.
 
     Attributes:
         wanted: The state that the saga must reach, if not the recorded one.
     """
 
-    then: Bundle
-    now: Bundle
-    player: Player
+    then: ReplayBundle
+    now: ReplayBundle
+    player: ToolResultPlayer
     wanted: SagaState | None
 
     def first_difference(self) -> str:
@@ -69,14 +69,14 @@ class Comparison:
             ending += f" ({self.now.cause}: {self.now.message})"
         # Only the undo of a successful call gets the hint. That of an unanswered call may fail with correct code, as
         # when the bundle can't say whether the undo would have found the effect.
-        failed = [step for step in self.now.steps if step.undo == "failed" and step.outcome is Outcome.DONE]
+        failed = [step for step in self.now.steps if step.undo == "failed" and step.outcome is CallOutcome.DONE]
         if not failed:
             return ending
         step = failed[-1]
         if self.player.real.includes(step.tool):
             hint = step.message
         else:
-            # The bundle has answered for this undo, so it fails as recorded even after its code is repaired.
+            # This undo is stubbed from the bundle, so it fails as recorded even after its code is repaired.
             hint = f'to test its repair, pass real=["{step.tool}"]'
         return f"{ending}; the undo of {step.tool} has failed: {hint}"
 
@@ -91,8 +91,8 @@ class Comparison:
 
         for call in self.then.runs.tool_calls:
             is_made = any(self._is_same_call(call, new) for new in self.now.runs.tool_calls)
-            # Say the tool ``plan_trip`` called ``search`` in the recorded run. If the bundle now answers for
-            # ``plan_trip``, its code does not run, so the call of ``search`` is rightly missing.
+            # Say the tool ``plan_trip`` called ``search`` in the recorded run. If ``plan_trip`` is now stubbed, its
+            # code does not run, so the call of ``search`` is rightly missing.
             outer_tools_ran = all(self.player.real.includes_undeclared(outer) for outer in call.inside)
             if outer_tools_ran and not is_made:
                 yield f"a call is no longer made:\n{diff_of(_call_of(call), None)}"
@@ -111,8 +111,8 @@ class Comparison:
             if not replacements.is_same_result(recorded, current, (old.args, new.args)):
                 yield f"the result of {old.tool} differs:\n{diff_of(replacements.apply(recorded), current)}"
 
-    def _paired_tool_calls(self) -> Iterator[tuple[ToolCall, ToolCall]]:
-        """Pair the recorded calls that are no steps, such as reads, with the equal calls of the replay, in order."""
+    def _paired_tool_calls(self) -> Iterator[tuple[RecordedToolCall, RecordedToolCall]]:
+        """Pair the recorded calls that are not steps, such as reads, with the equal calls of the replay, in order."""
         of_steps = {step.tool for step in self.then.steps}
         unpaired = list(self.now.runs.tool_calls)
         for old in self.then.runs.tool_calls:
@@ -122,7 +122,7 @@ class Comparison:
                 yield old, new
 
     def changed_prompts(self) -> list[str]:
-        """Warn of the nodes whose system prompt has changed, since the recorded answers can't show the effect."""
+        """Warn about nodes whose system prompt changed, since the recorded responses can't show the effect."""
         recorded = {call.instructions for call in self.then.runs.model_calls}
         if "" in recorded:
             # The bundle is older than this field.
@@ -150,23 +150,23 @@ class Comparison:
             if not unpaired:
                 yield old, None
                 continue
-            places_of_same_call = [place for place, new in enumerate(unpaired) if self._is_same_call(old, new)]
-            place = places_of_same_call[0] if places_of_same_call and in_any_order else 0
-            new = unpaired.pop(place)
-            if place in places_of_same_call:
+            matching_indexes = [index for index, new in enumerate(unpaired) if self._is_same_call(old, new)]
+            index = matching_indexes[0] if matching_indexes and in_any_order else 0
+            new = unpaired.pop(index)
+            if index in matching_indexes:
                 # The arguments of later steps may have an id from this result.
                 self.player.replacements.learn(old.result, new.result, old.tool)
             yield old, new
         for new in unpaired:
             yield None, new
 
-    def _is_same_call(self, old: BundledStep | ToolCall, new: BundledStep | ToolCall) -> bool:
+    def _is_same_call(self, old: BundledStep | RecordedToolCall, new: BundledStep | RecordedToolCall) -> bool:
         return old.tool == new.tool and self.player.replacements.is_same(old.args, new.args)
 
 
-def _result_of(call: BundledStep | ToolCall) -> JsonValue:
+def _result_of(call: BundledStep | RecordedToolCall) -> JsonValue:
     """What a call has returned, without the encoded copy that keeps its Python types."""
-    if isinstance(call, ToolCall) and call.message is not None:
+    if isinstance(call, RecordedToolCall) and call.message is not None:
         content = call.message.get("content")
         # As JSON, the order of an object's fields does not matter.
         with suppress(ValueError):
@@ -175,5 +175,5 @@ def _result_of(call: BundledStep | ToolCall) -> JsonValue:
     return {name: value for name, value in (call.result or {}).items() if name != EXACT_VALUE}
 
 
-def _call_of(call: BundledStep | ToolCall | None) -> JsonObject | None:
+def _call_of(call: BundledStep | RecordedToolCall | None) -> JsonObject | None:
     return None if call is None else {"tool": call.tool, "args": call.args}

@@ -6,8 +6,8 @@ import textwrap
 from pathlib import Path
 
 from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.types import Outcome
-from countermand.testing.replay.bundle import Bundle
+from countermand.saga.model.types import CallOutcome
+from countermand.testing.replay.bundle import ReplayBundle
 
 NOT_TESTED = "Not tested: the code of the tools and of their undos, since the bundle answers for them."
 
@@ -17,7 +17,7 @@ _TO_TEST_UNDOS = (
 )
 
 
-def source_of_test(bundle: Bundle, file: Path) -> str:
+def source_of_test(bundle: ReplayBundle, file: Path) -> str:
     """Generate a test that replays the bundle in ``file``. If the saga hit a bug, the test fails until it is fixed."""
     arguments = [json.dumps(bundle.graph), json.dumps(file.name)]
     reason = f": {bundle.message:.200}" if bundle.message else "."
@@ -41,10 +41,10 @@ def source_of_test(bundle: Bundle, file: Path) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _ending_after_repair(bundle: Bundle) -> SagaState | None:
+def _ending_after_repair(bundle: ReplayBundle) -> SagaState | None:
     """How a saga that has hit a bug should have ended; None if it has hit none."""
     # If a node calls a tool itself and the call is refused, the run ends with the tool's error. That is no bug.
-    was_refused = bool(bundle.steps) and bundle.steps[-1].outcome is Outcome.REFUSED
+    was_refused = bool(bundle.steps) and bundle.steps[-1].outcome is CallOutcome.REFUSED
     if bundle.cause in {CauseKind.ERROR, CauseKind.BUG} and not was_refused:
         return SagaState.COMMITTED
     if bundle.state is SagaState.NEEDS_ATTENTION:

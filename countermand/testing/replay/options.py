@@ -9,17 +9,17 @@ from langchain_core.tools import BaseTool
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaState
-from countermand.testing.faults import FAULTS_AT_A_WRITE, Fault, FaultPoint
-from countermand.testing.replay.bundle import Bundle
+from countermand.testing.fault_injection import FAULTS_AT_A_WRITE, FaultPoint, InjectedFault
+from countermand.testing.replay.bundle import ReplayBundle
 from countermand.testing.replay.player import RealTools
 
 _KINDS = {fault.replace(" ", "-"): fault for fault in FAULTS_AT_A_WRITE}
 
-_AT_THE_PROVIDER = {Fault.LATE_REQUEST, Fault.REPEATED_REQUEST}
+_AT_THE_PROVIDER = {InjectedFault.LATE_REQUEST, InjectedFault.REPEATED_REQUEST}
 """The faults that only the provider sees, so that a recording can't tell their outcome."""
 
 
-class OptionInvalid(CountermandError):
+class ReplayOptionInvalid(CountermandError):
     """An option of a replay does not fit its bundle; the message says what to pass instead."""
 
 
@@ -40,18 +40,22 @@ class ReplayOptions:
         if isinstance(self.real, str):
             raise TypeError(f"real is {self.real!r}: pass a list of names, such as ['book_*']")
         if self.state and not self.real:
-            raise OptionInvalid("a state shows only what real tools do: name them with real= or --real, such as '*'")
+            raise ReplayOptionInvalid(
+                "a state shows only what real tools do: name them with real= or --real, such as '*'"
+            )
         try:
             re.compile(self.volatile)
         except re.error as error:
-            raise OptionInvalid(f"volatile is {self.volatile!r}, which is no regular expression: {error}") from error
+            raise ReplayOptionInvalid(
+                f"volatile is {self.volatile!r}, which is no regular expression: {error}"
+            ) from error
 
-    def real_tools(self, bundle: Bundle, reads: Collection[str], handoffs: Collection[str]) -> RealTools:
-        """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``OptionInvalid``."""
+    def real_tools(self, bundle: ReplayBundle, reads: Collection[str], handoffs: Collection[str]) -> RealTools:
+        """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``ReplayOptionInvalid``."""
         for pattern in self.real:
             if not any(fnmatchcase(name, pattern) for name in bundle.tools):
                 known = ", ".join(sorted(bundle.tools))
-                raise OptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
+                raise ReplayOptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
         # ``part_of_graph`` names the undeclared tools that must run because no result can replace them, such as a
         # handoff. But a file alone must not make a tool run: the user has to list it in ``real``, or the graph's code
         # has to call it harmless, in ``reads`` or by marking it as a handoff.
@@ -62,32 +66,34 @@ class ReplayOptions:
 
         needed = sorted({name for name in bundle.runs.part_of_graph if not real.includes_undeclared(name)})
         if needed:
-            raise OptionInvalid(
+            raise ReplayOptionInvalid(
                 f"the bundle has no results for {', '.join(needed)}, which steer the graph or call other tools: "
                 "let them run with real= or --real, or list them in wrap(reads=[...])"
             )
         return real
 
-    def fault_point(self, bundle: Bundle, real: RealTools) -> FaultPoint:
-        """Where to inject the ``fault``. Raises ``OptionInvalid``."""
+    def fault_point(self, bundle: ReplayBundle, real: RealTools) -> FaultPoint:
+        """Where to inject the ``fault``. Raises ``ReplayOptionInvalid``."""
         if not self.fault:
-            return FaultPoint(Fault.NONE)
+            return FaultPoint(InjectedFault.NONE)
         target, _, kind = self.fault.partition(":")
         fault = _KINDS.get(kind.replace(" ", "-") or "refusal")
         if fault is None:
-            raise OptionInvalid(f"the fault's kind is {kind!r}: use one of {', '.join(_KINDS)}")
+            raise ReplayOptionInvalid(f"the fault's kind is {kind!r}: use one of {', '.join(_KINDS)}")
 
         called = [step.tool for step in bundle.steps]
         # The target is the name of a tool, or the number of a step.
-        places = [place for place, tool in enumerate(called) if target in {tool, str(place + 1)}]
-        if not places:
+        indexes = [index for index, tool in enumerate(called) if target in {tool, str(index + 1)}]
+        if not indexes:
             steps = ", ".join(f"{number} {tool}" for number, tool in enumerate(called, start=1)) or "none"
-            raise OptionInvalid(f"the fault is at {target!r}: use the tool or the number of a step; they are {steps}")
+            raise ReplayOptionInvalid(
+                f"the fault is at {target!r}: use the tool or the number of a step; they are {steps}"
+            )
 
-        place = places[0]
-        tool = called[place]
+        index = indexes[0]
+        tool = called[index]
         if fault in _AT_THE_PROVIDER and not real.includes(tool):
-            raise OptionInvalid(
+            raise ReplayOptionInvalid(
                 f"only the provider knows the outcome of a {fault}: let {tool} run with real= or --real"
             )
-        return FaultPoint(fault, tool, earlier=called[:place].count(tool))
+        return FaultPoint(fault, tool, earlier=called[:index].count(tool))

@@ -1,9 +1,9 @@
-"""Answers for the tools that a replayed graph calls, with the results in a bundle.
+"""Stubs the tools that a replayed graph calls, using the results in a bundle.
 
 When the graph calls ``book(item="flight")``, the player looks for a recorded call with the same tool and arguments, and
 returns its result or raises its error. The saga still makes a real step of the call, so the policy and the rollback run
 as they would in production. A declared tool reaches the player through its transaction (``attempt``). An undeclared
-tool knows nothing of Countermand, so its code is replaced for the time of the replay (``standing_in``).
+tool knows nothing of Countermand, so its code is replaced during the replay (``stubbing_tools``).
 """
 
 import inspect
@@ -27,22 +27,27 @@ from langgraph.pregel import Pregel
 from pydantic import JsonValue
 from typing_extensions import override
 
-from countermand.agents.calls.graph_tools import tool_nodes_in
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.calls.positions import Position
-from countermand.agents.calls.recorder import Recorder, ToolCall, for_recording, results_of
-from countermand.agents.calls.tool_code import running_tool
+from countermand.agents.langgraph.calls.tool_runner import running_tool
+from countermand.agents.langgraph.graph_tools import tool_nodes_in
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.transaction.run_recorder import (
+    RecordedToolCall,
+    RunRecorder,
+    for_recording,
+    results_of,
+)
 from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.serialization import load
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.saga.model.values import load
-from countermand.testing.answers import NotRecorded, error_of, replacing
-from countermand.testing.replacements import Replacements
-from countermand.testing.replay.bundle import Bundle, BundledStep
-from countermand.tools.adapters.results import AnyResults, ExternalResult, as_plain
-from countermand.tools.adapters.saga_tool import Invocation, SagaTool
+from countermand.testing.generated_values import GeneratedValueMap
+from countermand.testing.recorded_responses import CallNotRecorded, error_of, replacing
+from countermand.testing.replay.bundle import BundledStep, ReplayBundle
+from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_plain
+from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation
 
-_HAS_STAND_IN = "countermand_stand_in"
-"""Marks a tool's metadata while the bundle answers for that tool. Callbacks get the metadata, but not the tool."""
+_IS_STUBBED = "countermand_stand_in"
+"""Marks a tool's metadata while the tool is stubbed. Callbacks get the metadata, but not the tool."""
 
 
 @dataclass(frozen=True)
@@ -66,19 +71,19 @@ class RealTools:
         return tool in self.steering or self.includes(tool)
 
 
-class Player(Recorder):
+class ToolResultPlayer(RunRecorder):
     """Returns recorded results for the tools that are not ``real``, and records the new run.
 
     Attributes:
         missing: A message about the first call without a recorded result; empty if there is none.
         models_started: The number of model calls that the graph has begun.
-        unreachable: A message about the first undeclared tool that was refused because it has no stand-in.
+        unreachable: A message about the first undeclared tool that was refused because it has no stub.
     """
 
     # By default LangChain only logs a callback's exception. ``on_tool_start`` needs its exception to stop the tool.
     raise_error = True
 
-    def __init__(self, bundle: Bundle, replacements: Replacements, real: RealTools) -> None:
+    def __init__(self, bundle: ReplayBundle, replacements: GeneratedValueMap, real: RealTools) -> None:
         super().__init__()
         self.real = real
         self.replacements = replacements
@@ -87,8 +92,8 @@ class Player(Recorder):
         self.unreachable = ""
         self._bundle = bundle
         self._unused = [*bundle.runs.tool_calls]
-        self._positions_of_writes: set[Position] = set()
-        # The model's id for each call that a stand-in answers, by LangChain's id of the tool's run.
+        self._positions_of_writes: set[TaskPosition] = set()
+        # The model's id for each call that a stub handles, by LangChain's id of the tool's run.
         self._call_ids: dict[UUID | None, str | None] = {}
         self._lock = threading.Lock()
 
@@ -111,7 +116,7 @@ class Player(Recorder):
         return None
 
     def step_of(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep:
-        """As ``find_step``, but raises ``NotRecorded`` if there is no such step."""
+        """As ``find_step``, but raises ``CallNotRecorded`` if there is no such step."""
         step = self.find_step(tool, args, number)
         if step is None:
             self._fail(tool, for_recording(args))
@@ -120,19 +125,19 @@ class Player(Recorder):
     # Declared tools.
 
     @override
-    def watch(self, invocation: Invocation, position: Position) -> Invocation:
-        """Route a declared tool's code through ``attempt``, and note its position for ``has_parallel_writes``."""
+    def watch(self, invocation: ToolInvocation, position: TaskPosition) -> ToolInvocation:
+        """Route a declared tool's code through ``attempt``, and record its position for ``has_parallel_writes``."""
         if invocation.tool.declaration.undo:
             self._positions_of_writes.add(position)
         return super().watch(invocation, position)
 
     @override
     @contextmanager
-    def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+    def attempt(self, invocation: ToolInvocation, step: StepContext | None) -> Generator[list[object]]:
         """Supply the recorded result, so that the tool's code is skipped; or learn the ids that a real tool returns.
 
         The caller runs the tool's code only if the yielded list is empty, and then appends the result. ``step`` is None
-        for a plain read, which is no step of the saga.
+        for a plain read, which is not a step of the saga.
         """
         name = invocation.tool.name
         args = for_recording(invocation.chosen)
@@ -182,7 +187,7 @@ class Player(Recorder):
         is_part_of_real_tool = bool(running_tool.get())
         if is_declared or is_part_of_real_tool or self.real.includes_undeclared(name):
             return
-        if _HAS_STAND_IN in (named.get("metadata") or {}):
+        if _IS_STUBBED in (named.get("metadata") or {}):
             self._call_ids[run_id] = named.get("tool_call_id")
             return
 
@@ -193,29 +198,29 @@ class Player(Recorder):
             f"{name} was not called: the bundle can't answer for an undeclared tool that is neither in a ToolNode nor "
             "in the module of a node. Pass the tool in tools=[...], or let it run with real= or --real"
         )
-        raise NotRecorded(self.unreachable)
+        raise CallNotRecorded(self.unreachable)
 
     @contextmanager
-    def standing_in(self, graph: Graph, given: Iterable[BaseTool]) -> Generator[None]:
+    def stubbing_tools(self, graph: AnyGraph, given: Iterable[BaseTool]) -> Generator[None]:
         """Make the undeclared tools return their recorded results, for the duration of a block.
 
-        LangChain has no hook that answers for a tool, so each tool object gets a stand-in for its code. These objects
+        LangChain has no hook that supplies a tool's result, so each tool object's code is stubbed. These objects
         are the ``given`` ones, those in the graph's tool nodes, and those in the modules of its nodes.
         """
         recorded_names = self._bundle.tools
         with ExitStack() as stack:
             for tool in _undeclared_tools_in([*given, graph, *_variables_around(graph)]):
                 metadata = tool.metadata or {}
-                is_answered = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
-                # A tool may be found twice, in the graph and in its module, and gets only one stand-in.
-                if is_answered and _HAS_STAND_IN not in metadata:
-                    stack.enter_context(replacing(tool, "metadata", metadata | {_HAS_STAND_IN: True}))
-                    stack.enter_context(replacing(tool, "_run", self._stand_in(tool, "_run")))
-                    stack.enter_context(replacing(tool, "_arun", self._stand_in(tool, "_arun")))
+                needs_stub = tool.name in recorded_names and not self.real.includes_undeclared(tool.name)
+                # A tool may be found twice, in the graph and in its module, and gets only one stub.
+                if needs_stub and _IS_STUBBED not in metadata:
+                    stack.enter_context(replacing(tool, "metadata", metadata | {_IS_STUBBED: True}))
+                    stack.enter_context(replacing(tool, "_run", self._stub(tool, "_run")))
+                    stack.enter_context(replacing(tool, "_arun", self._stub(tool, "_arun")))
             yield
 
-    def _stand_in(self, tool: BaseTool, method: str) -> Callable[..., object]:
-        """Return the replacement for a tool's ``_run`` or ``_arun``. It answers the calls in ``_call_ids``."""
+    def _stub(self, tool: BaseTool, method: str) -> Callable[..., object]:
+        """Return the replacement for a tool's ``_run`` or ``_arun``. It handles the calls in ``_call_ids``."""
         code = getattr(tool, method)
 
         @wraps(code)
@@ -223,7 +228,7 @@ class Player(Recorder):
             # Within a tool's code, the config's callbacks have the tool's own run as their parent.
             run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
             if run_id in self._call_ids:
-                return self._answer(tool, run_id)
+                return self._recorded_output(tool, run_id)
             # A declared tool that really runs may use this tool as its code or as its undo.
             return code(*given, **named)
 
@@ -234,7 +239,7 @@ class Player(Recorder):
 
         return run if method == "_run" else arun
 
-    def _answer(self, tool: BaseTool, run_id: UUID | None) -> object:
+    def _recorded_output(self, tool: BaseTool, run_id: UUID | None) -> object:
         """Return what an undeclared tool's code returned in the recorded run, or raise what it raised."""
         args = self._undeclared[run_id].args
         recorded = self._take(tool.name, args)
@@ -244,7 +249,7 @@ class Player(Recorder):
             raise error_of(recorded.error)
 
         if recorded.message is None:
-            result = _restored(AnyResults(Any), recorded.result or {})
+            result = _restored(AnyResultSerializer(Any), recorded.result or {})
         else:
             call_id = self._call_ids[run_id] or ""
             result = ToolMessage.model_validate(recorded.message | {"name": tool.name, "tool_call_id": call_id})
@@ -253,24 +258,24 @@ class Player(Recorder):
 
     # The recorded calls.
 
-    def _take(self, tool: str, args: JsonValue) -> ToolCall | None:
+    def _take(self, tool: str, args: JsonValue) -> RecordedToolCall | None:
         """Consume and return the next matching recorded call. If all are used, as in a retry, return the last match."""
 
-        def matches(call: ToolCall) -> bool:
+        def matches(call: RecordedToolCall) -> bool:
             return call.tool == tool and self.replacements.is_same(call.args, args)
 
         with self._lock:
-            for place, call in enumerate(self._unused):
+            for index, call in enumerate(self._unused):
                 if matches(call):
-                    return self._unused.pop(place)
+                    return self._unused.pop(index)
         return next(filter(matches, reversed(self._bundle.runs.tool_calls)), None)
 
     def _fail(self, tool: str, args: JsonValue) -> NoReturn:
-        """Raise ``NotRecorded``. The first such call is also kept in ``missing``, since the graph may catch errors."""
+        """Raise ``CallNotRecorded``. The first such call is kept in ``missing``, since the graph may catch errors."""
         if not self.missing:
             diff = diff_of(self._expected_instead(tool), {"tool": tool, "args": args})
             self.missing = f"a call of {tool} is not recorded:\n{diff}"
-        raise NotRecorded(f"this call of {tool} is not recorded")
+        raise CallNotRecorded(f"this call of {tool} is not recorded")
 
     def _expected_instead(self, tool: str) -> JsonValue:
         """Return the recorded call to show next to one that is not recorded: of the same tool, or else the next."""
@@ -283,7 +288,7 @@ class Player(Recorder):
         return {"tool": expected.tool, "args": self.replacements.apply(expected.args)}
 
 
-def _variables_around(graph: Graph) -> Iterator[object]:
+def _variables_around(graph: AnyGraph) -> Iterator[object]:
     """Yield the tools and graphs in the modules that define a graph's nodes and tools, whose code may call them."""
     tools = [getattr(tool, "wrapped", tool) for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
     runnables = [*tools, *(node.bound for node in graph.nodes.values())]
@@ -292,11 +297,11 @@ def _variables_around(graph: Graph) -> Iterator[object]:
         variables: dict[str, Any] = getattr(inspect.unwrap(function), "__globals__", {})
         for variable in variables.copy().values():
             values: Sequence[object] = variable if type(variable) in (list, tuple) else [variable]
-            # Not ``isinstance``, which would wake a proxy.
+            # Not ``isinstance``, which would evaluate a lazy proxy.
             yield from (value for value in values if issubclass(type(value), BaseTool | ToolNode | Pregel))
     for _, subgraph in cast("Iterable[tuple[str, object]]", graph.get_subgraphs()):
         if isinstance(subgraph, Pregel):
-            yield from _variables_around(cast("Graph", subgraph))
+            yield from _variables_around(cast("AnyGraph", subgraph))
 
 
 def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:
@@ -305,7 +310,7 @@ def _undeclared_tools_in(values: Iterable[object]) -> Iterator[BaseTool]:
         if isinstance(value, ToolNode):
             yield from _undeclared_tools_in(value.tools_by_name.values())
         elif isinstance(value, Pregel):
-            yield from _undeclared_tools_in(tool_nodes_in(cast("Graph", value)))
+            yield from _undeclared_tools_in(tool_nodes_in(cast("AnyGraph", value)))
         elif isinstance(value, BaseTool) and not isinstance(value, SagaTool):
             yield value
 
@@ -319,17 +324,17 @@ def diff_of(recorded: JsonValue, current: JsonValue) -> str:
     return "\n".join(unified_diff(lines(recorded), lines(current), fromfile="recorded", tofile="now", lineterm=""))
 
 
-def _restored(results: AnyResults, recorded: JsonObject) -> object:
+def _restored(results: AnyResultSerializer, recorded: JsonObject) -> object:
     """Restore a recorded result to the type that its tool returned, or to plain data if its classes are unknown."""
-    value = load(ExternalResult, recorded)
+    value = load(UntypedResult, recorded)
     with suppress(ToolError):
         return results.restore(value)
     return as_plain(value)
 
 
-def _are_parallel(one: Position, other: Position) -> bool:
-    """Whether two tasks run in parallel: at the first level where their positions differ, both are in one superstep."""
-    for level, other_level in zip(one, other, strict=False):
-        if level != other_level:
-            return level.step == other_level.step
+def _are_parallel(one: TaskPosition, other: TaskPosition) -> bool:
+    """Whether two tasks run in parallel: the first segments in which their positions differ share a superstep."""
+    for segment, other_segment in zip(one, other, strict=False):
+        if segment != other_segment:
+            return segment.step == other_segment.step
     return False

@@ -1,12 +1,11 @@
-"""Answers for what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools.
+"""Stubs what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools.
 
-The ``Player`` answers only for code that runs within the graph. Everything else that would reach a provider is an
+``ToolResultPlayer`` stubs only code that runs within the graph. Everything else that would reach a provider is an
 activity, and is intercepted here. If the bundle says that the undo of step 1 was done, that undo's activity returns
 success without running.
 
-A *typed* tool is declared over pydantic models, and its code runs in its activity. For other tools the activity has a
-*handoff*, which passes the call back to the graph. A handoff is *detached* if the activity runs the code itself, as it
-does for a typed tool, and for a call in the outbox.
+A call's activity usually passes it back to the graph through a dispatcher. The activity runs the code itself for a tool
+declared over pydantic models and for a call in the outbox, so those calls are stubbed here too.
 """
 
 from dataclasses import replace
@@ -16,7 +15,7 @@ from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand.agents.calls.recorder import for_recording
+from countermand.agents.langgraph.transaction.run_recorder import for_recording
 from countermand.application.client import Countermand
 from countermand.saga.model.activity_inputs import (
     REFUSED,
@@ -28,10 +27,10 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
-from countermand.saga.model.types import Outcome, ProbeAnswer, Snapshot
-from countermand.testing.answers import NotRecorded
-from countermand.testing.playing import ToolInterceptor, failure, input_of
-from countermand.testing.replay.player import Player
+from countermand.saga.model.types import CallOutcome, ObjectSnapshot, ProbeAnswer
+from countermand.testing.harness import ToolInterceptor, failure, input_of
+from countermand.testing.recorded_responses import CallNotRecorded
+from countermand.testing.replay.player import ToolResultPlayer
 
 _AS_RECORDED = "as in the recorded run"
 
@@ -39,7 +38,7 @@ _AS_RECORDED = "as in the recorded run"
 class RecordedProviders(ToolInterceptor):
     """Returns the outputs in a bundle for the activities of the tools that are not real."""
 
-    def __init__(self, player: Player, sagas: Countermand) -> None:
+    def __init__(self, player: ToolResultPlayer, sagas: Countermand) -> None:
         super().__init__()
         self._player = player
         self._sagas = sagas
@@ -48,7 +47,7 @@ class RecordedProviders(ToolInterceptor):
     async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         try:
             return await self._output(given, inner)
-        except NotRecorded as error:
+        except CallNotRecorded as error:
             # As a refusal, the failure is not retried, and leaves no step in doubt.
             raise failure(str(error), REFUSED) from None
 
@@ -66,31 +65,31 @@ class RecordedProviders(ToolInterceptor):
         else:
             tool, _, kind = info.activity_type.rpartition(".")
             if kind in {"probe", "read", "price", "owns"} and not self._player.real.includes(tool):
-                return self._recorded_look_up(tool, kind, given)
+                return self._recorded_lookup(tool, kind, given)
         return await super().around(given, inner)
 
-    def _recorded_look_up(self, tool: str, kind: str, given: ExecuteActivityInput) -> object:
-        """Answer one of a tool's activities that only ask the provider something."""
+    def _recorded_lookup(self, tool: str, kind: str, given: ExecuteActivityInput) -> object:
+        """Stub one of a tool's read-only activities."""
         if kind == "probe":
             return self._recorded_probe(tool, input_of(given, StepInput))
         if kind == "price":
             return self._player.step_of(tool, input_of(given, PriceInput).args).price
         # ``read`` returns the object that a call is about to change, and ``owns`` the first id in the arguments that is
         # not the user's. A bundle has recorded neither, so we return an empty object, and no id.
-        return Snapshot() if kind == "read" else ""
+        return ObjectSnapshot() if kind == "read" else ""
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
-        """Run or answer the activity of a step's call."""
+        """Run or stub the activity of a step's call."""
         tool = activity.info().activity_type
         step: StepInput = input_of(given, StepInput)
         is_real = self._player.real.includes(tool)
 
-        handoff = self._sagas.activities.handoffs.get(step.call.request or "")
-        if handoff and not handoff.detached:
-            # The tool's code runs in the graph, where the player answers for it.
+        dispatcher = self._sagas.activities.dispatchers.get(step.call.request or "")
+        if dispatcher and not dispatcher.detached:
+            # The tool's code runs in the graph, where the player stubs it.
             if not is_real:
                 # With these two, the activity would read from the real provider.
-                handoff.tool = replace(handoff.tool, tracking=None, probe=None)
+                dispatcher.tool = replace(dispatcher.tool, tracking=None, probe=None)
             return await super().around(given, inner)
 
         if not is_real:
@@ -104,14 +103,14 @@ class RecordedProviders(ToolInterceptor):
 
     def _recorded_call(self, tool: str, step: StepInput) -> StepOutput:
         recorded = self._player.step_of(tool, step.args, step.call.step_no)
-        if recorded.outcome is Outcome.REFUSED:
+        if recorded.outcome is CallOutcome.REFUSED:
             raise failure(recorded.message, REFUSED)
-        if recorded.outcome is not Outcome.DONE:
+        if recorded.outcome is not CallOutcome.DONE:
             raise failure(recorded.message)
         return StepOutput(result=recorded.result, attempt=1)
 
     def _recorded_undo(self, undo: UndoInput) -> UndoOutput:
-        """End an undo as it has ended in the bundle.
+        """Reproduce an undo's recorded outcome.
 
         The recorded run may not have needed this undo, as when it committed and a fault is injected now. The undo then
         succeeds, unless it gets no result and the bundle can't say that it would find the effect.
@@ -121,14 +120,14 @@ class RecordedProviders(ToolInterceptor):
         has_no_result = undo.result is None
 
         if has_no_result and tool:
-            # Say the call's answer was lost by an injected fault. A real undo is refused without a result, unless the
-            # tool's current declaration has another way to find the effect.
+            # Say the call's response was dropped by an injected fault. A real undo is refused without a result, unless
+            # the tool's current declaration has another way to find the effect.
             can_find_effect = tool.undoes_without_result(undo.call) or tool.probe
             if not can_find_effect:
                 raise failure("the call has no result, and neither a key nor a probe identifies its effect", REFUSED)
 
-        # Only the provider could say whether an undo finds a call of which nobody knows the outcome.
-        is_unknown = has_no_result and recorded.undo == "none" and recorded.outcome is not Outcome.DONE
+        # Only the provider could say whether an undo finds a call whose outcome is unknown.
+        is_unknown = has_no_result and recorded.undo == "none" and recorded.outcome is not CallOutcome.DONE
         if recorded.undo == "failed" or is_unknown:
             raise failure(f"{_AS_RECORDED}: {recorded.message}")
         return UndoOutput(effective=recorded.undo != "nothing to undo")
@@ -136,9 +135,9 @@ class RecordedProviders(ToolInterceptor):
     def _recorded_probe(self, tool: str, step: StepInput) -> ProbeOutput:
         """Derive a probe's answer from the recorded outcome of its call."""
         recorded = self._player.step_of(tool, step.args, step.call.step_no)
-        if recorded.outcome is Outcome.REFUSED:
+        if recorded.outcome is CallOutcome.REFUSED:
             # With "not landed" alone, the saga would wait in case the request arrives late. A ``failure`` tells it that
             # the provider has rejected the call for good.
             return ProbeOutput(answer=ProbeAnswer.NOT_LANDED, failure=recorded.message or _AS_RECORDED)
-        answer = ProbeAnswer.LANDED if recorded.outcome is Outcome.DONE else ProbeAnswer.UNKNOWN
+        answer = ProbeAnswer.LANDED if recorded.outcome is CallOutcome.DONE else ProbeAnswer.UNKNOWN
         return ProbeOutput(answer=answer, result=recorded.result)

@@ -2,13 +2,13 @@
 
 from typing_extensions import override
 
-from countermand.agents.calls.notices import describe_call
+from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.testing.replay.bundle import BundledStep
 
 
-class ReplayReport(Frozen):
+class ReplayReport(FrozenModel):
     """The result of running a bundle; ``replay run`` prints its text, or its JSON.
 
     Attributes:

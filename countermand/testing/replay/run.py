@@ -10,32 +10,32 @@ from typing import cast
 from langchain_core.tools import BaseTool
 from langgraph.store.memory import InMemoryStore
 
-from countermand.agents.calls.caller import blocking
-from countermand.agents.calls.graph_tools import handoffs_in
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.chat.graph_state import takes_turn_context
-from countermand.agents.graphs.wrap import Wrapping, wrapping_of
+from countermand.agents.chat.serving.graph_state import takes_turn_context
+from countermand.agents.langgraph.graph_tools import handoffs_in
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.application.client import Countermand
-from countermand.saga.model.key_formats import require_detector
+from countermand.saga.client.loop_bridge import blocking
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.secret_formats import require_detector
 from countermand.saga.model.types import ANONYMOUS
-from countermand.saga.model.wording import as_one_line
-from countermand.testing.answers import RecordedAnswers
-from countermand.testing.faults import FaultInjector
-from countermand.testing.playing import Conversation, application_of, final_report, playing
-from countermand.testing.replay.bundle import Bundle, load_bundle, make_bundle
-from countermand.testing.replay.comparison import RECORD_AGAIN, Comparison
-from countermand.testing.replay.options import OptionInvalid, ReplayOptions
-from countermand.testing.replay.player import Player
+from countermand.testing.fault_injection import FaultInjector
+from countermand.testing.harness import UnattendedConversation, application_of, final_report, isolated_client
+from countermand.testing.observed_run import ObservedRun, state_reader
+from countermand.testing.recorded_responses import RecordedResponseCache
+from countermand.testing.replay.bundle import ReplayBundle, load_bundle, make_bundle
+from countermand.testing.replay.comparison import RECORD_AGAIN, ReplayComparison
+from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
+from countermand.testing.replay.player import ToolResultPlayer
 from countermand.testing.replay.providers import RecordedProviders
 from countermand.testing.replay.report import ReplayReport
 from countermand.testing.replay.undos import describe_untested, find_gaps
-from countermand.testing.watched_run import WatchedRun, state_reader
 
 
 def replay_bundle(
-    graph: Graph | str,
+    graph: AnyGraph | str,
     path: Path,
     *,
     ending: SagaState | str | None = None,
@@ -47,7 +47,7 @@ def replay_bundle(
     context: object = None,
     record: bool = False,
 ) -> None:
-    """Run a graph with a bundle's input and model answers, and compare its calls, undos and ending with the bundle.
+    """Run a graph with a bundle's input and model responses, and compare its calls, undos and ending with the bundle.
 
     It runs ``isolated``, on a new thread and store. The fixture ``replay`` calls it, with a path relative to the test.
     Without ``real`` and ``state``, it tests that the undos are called, but not their code. The results of real tools
@@ -57,8 +57,8 @@ def replay_bundle(
         graph: A wrapped graph, or its name as ``--graph`` takes it. With a name, importing it needs no API key.
         path: A bundle from ``countermand replay record``.
         ending: The state that the saga must reach, if not the recorded one. It must still make the recorded calls.
-        real: The names of the tools that really run, or patterns such as ``*``. All others answer from the bundle.
-        tools: Undeclared tools for which the bundle answers, if they are neither in a ``ToolNode`` nor in the module
+        real: The names of the tools that really run, or patterns such as ``*``. All others return recorded results.
+        tools: Undeclared tools to stub from the bundle, if they are neither in a ``ToolNode`` nor in the module
             of a node. The call of such a tool fails the test, before the tool runs, unless it is here or in ``real``.
         state: Returns what is in effect at the providers of the real tools, as for ``check``. The undos must restore
             it. A saga that commits is revoked, so that its undos run too.
@@ -78,7 +78,9 @@ def replay_bundle(
             replay(agent, "sold_out.json", real=["book_flight"], state=airline.bookings)
     """
     if fault and not ending:
-        raise OptionInvalid('a run with a fault differs from its bundle: say how it must end, as ending="compensated"')
+        raise ReplayOptionInvalid(
+            'a run with a fault differs from its bundle: say how it must end, as ending="compensated"'
+        )
     options = ReplayOptions(
         ending=SagaState(ending) if ending else None,
         real=real,
@@ -93,7 +95,7 @@ def replay_bundle(
     if options.record:
         # Saving needs the extra ``secrets``. Fail now, before the real model and the real tools are called.
         require_detector()
-    replay = Replay(load_bundle(path), options)
+    replay = ReplayRun(load_bundle(path), options)
     report = blocking(replay.run)(graph)
     if options.record and replay.new_bundle is not None:
         replay.new_bundle.save(path)
@@ -103,7 +105,7 @@ def replay_bundle(
         raise AssertionError(f"{path.name}: " + "\n".join(report.problems)) from replay.error
 
 
-class Replay:
+class ReplayRun:
     """One run of a bundle.
 
     Attributes:
@@ -111,48 +113,50 @@ class Replay:
         error: What the graph has raised, as it does after a rollback.
     """
 
-    def __init__(self, bundle: Bundle, options: ReplayOptions) -> None:
-        self.new_bundle: Bundle | None = None
+    def __init__(self, bundle: ReplayBundle, options: ReplayOptions) -> None:
+        self.new_bundle: ReplayBundle | None = None
         self.error: Exception | None = None
         self._bundle = bundle
         self._options = options
-        self._answers = RecordedAnswers(bundle.runs.model_calls, options.volatile)
+        self._responses = RecordedResponseCache(bundle.runs.model_calls, options.volatile)
 
-    async def run(self, graph: Graph | str) -> ReplayReport:
+    async def run(self, graph: AnyGraph | str) -> ReplayReport:
         """Run a wrapped graph, or the one with this name, on servers of its own. Raises ``CountermandError``."""
         with ExitStack() as stack:
             if not self._options.record:
                 stack.enter_context(_placeholder_keys({call.provider for call in self._bundle.runs.model_calls}))
             sagas, loaded = application_of(graph, stack, served=self._bundle.served)
             if not self._options.record:
-                stack.enter_context(self._answers.answering())
+                stack.enter_context(self._responses.installed())
 
-            reads = cast("Wrapping", wrapping_of(loaded)).options.reads
+            reads = cast("WrapArguments", wrapping_of(loaded)).options.reads
             real_tools = self._options.real_tools(self._bundle, reads, handoffs_in(loaded))
-            player = Player(self._bundle, self._answers.replacements, real_tools)
-            stack.enter_context(player.standing_in(loaded, self._options.tools))
+            player = ToolResultPlayer(self._bundle, self._responses.replacements, real_tools)
+            stack.enter_context(player.stubbing_tools(loaded, self._options.tools))
 
             injector = self._injector(sagas, player)
-            async with playing(sagas, injector, RecordedProviders(player, sagas)) as client:
-                watched = WatchedRun(sagas, client, injector, before=await injector.state())
-                await watched.require_steady_state()
-                saga = await self._converse(loaded, player, watched)
-                return await self._report(saga, player, watched)
+            async with isolated_client(sagas, injector, RecordedProviders(player, sagas)) as client:
+                observed = ObservedRun(sagas, client, injector, before=await injector.state())
+                await observed.require_steady_state()
+                saga = await self._run_conversation(loaded, player, observed)
+                return await self._report(saga, player, observed)
 
-    def _injector(self, sagas: Countermand, player: Player) -> FaultInjector:
+    def _injector(self, sagas: Countermand, player: ToolResultPlayer) -> FaultInjector:
         point = self._options.fault_point(self._bundle, player.real)
         # ``dict`` returns an empty state. With no function at all, the injector would ask the real probes, even those
         # of tools that must not run.
         read_state = state_reader(self._options.state or dict)
-        return FaultInjector(point, lambda: sagas.activities, read_state, self._answers.stop)
+        return FaultInjector(point, lambda: sagas.activities, read_state, self._responses.stop)
 
-    async def _converse(self, graph: Graph, player: Player, watched: WatchedRun) -> SagaReport | None:
+    async def _run_conversation(
+        self, graph: AnyGraph, player: ToolResultPlayer, observed: ObservedRun
+    ) -> SagaReport | None:
         """Give the graph the recorded inputs, and return the report of its saga; None if it has started none."""
         bundle = self._bundle
         if not self._options.record:
             # The graph's own store may be production's.
             graph = graph.copy({"store": InMemoryStore()})
-        conversation = Conversation(
+        conversation = UnattendedConversation(
             graph,
             context=self._options.context or self._recorded_context(graph),
             recorder=player,
@@ -165,35 +169,37 @@ class Replay:
         except Exception as error:  # noqa: BLE001 - the recorded run may have raised it, too
             self.error = error
 
-        started = [transaction.remote.id for transaction in conversation.transactions if transaction.remote.started]
+        started = [
+            transaction.saga_client.id for transaction in conversation.transactions if transaction.saga_client.started
+        ]
         if not started:
             return None
         if self._options.fault:
-            # After a fault the model has no more answers, so the run may have stopped with its saga still open.
-            await watched.end_sagas()
-        return await final_report(watched.client, started[-1])
+            # After a fault the model has no more responses, so the run may have stopped with its saga still open.
+            await observed.end_sagas()
+        return await final_report(observed.client, started[-1])
 
-    def _recorded_context(self, graph: Graph) -> object:
+    def _recorded_context(self, graph: AnyGraph) -> object:
         context = self._bundle.runs.inputs[0].context
         if isinstance(context, dict) and takes_turn_context(graph) and not self._options.record:
-            # The bundle answers for any model, so the recorded one needs neither its package nor its script.
+            # Every model is stubbed, so the recorded one needs neither its package nor its script.
             return context | {"model": ""}
         return context
 
-    async def _report(self, saga: SagaReport | None, player: Player, watched: WatchedRun) -> ReplayReport:
+    async def _report(self, saga: SagaReport | None, player: ToolResultPlayer, observed: ObservedRun) -> ReplayReport:
         """Compare the run with the bundle, and judge its undos. ``saga`` is None if the run has made no step."""
         if saga is None:
             return ReplayReport(difference=self._unrecorded_call(player) or self._difference_without_steps())
-        now = await make_bundle(watched.client, saga.id, player.recorded, self._bundle.graph)
+        now = await make_bundle(observed.client, saga.id, player.recorded, self._bundle.graph)
         # A replay never runs on a worker, so ``now`` says "not served". But its inputs are those of the old bundle.
         self.new_bundle = now.model_copy(update={"served": self._bundle.served})
         # A new recording replaces the bundle, so it can differ only from the ``ending`` that the test requires.
-        comparison = Comparison(now if self._options.record else self._bundle, now, player, self._options.ending)
-        difference = self._difference(comparison, player, watched.injector)
+        comparison = ReplayComparison(now if self._options.record else self._bundle, now, player, self._options.ending)
+        difference = self._difference(comparison, player, observed.injector)
 
         has_state = self._options.state is not None
-        gaps = await find_gaps(watched, player.real) if has_state else []
-        gaps += [f"no other process can undo {tool}" for tool in watched.injector.unknown_elsewhere]
+        gaps = await find_gaps(observed, player.real) if has_state else []
+        gaps += [f"no other process can undo {tool}" for tool in observed.injector.unknown_elsewhere]
         return ReplayReport(
             state=now.state,
             cause=now.cause,
@@ -203,14 +209,14 @@ class Replay:
             difference=difference,
             gaps=tuple(gaps),
             warnings=tuple(comparison.changed_prompts()),
-            untested=tuple(describe_untested(watched, player.real, has_state=has_state)),
+            untested=tuple(describe_untested(observed, player.real, has_state=has_state)),
         )
 
-    def _difference(self, comparison: Comparison, player: Player, injector: FaultInjector) -> str:
+    def _difference(self, comparison: ReplayComparison, player: ToolResultPlayer, injector: FaultInjector) -> str:
         """Describe the first difference between the new run and the bundle; empty if there is none."""
         if injector.target is not None and not player.unreachable:
             # The fault was injected. After it the run is meant to differ, and to make calls that are not recorded. Only
-            # an ``unreachable`` tool is still reported below: the bundle can't answer for it in any run.
+            # an ``unreachable`` tool is still reported below: it can't be stubbed in any run.
             return comparison.difference_up_to(injector.target.call.step_no)
 
         difference = self._unrecorded_call(player) or comparison.first_difference()
@@ -219,21 +225,21 @@ class Replay:
         if self._options.fault:
             # The run has made all recorded calls, and yet the injector has found no write for its fault.
             point = injector.point
-            raise OptionInvalid(
+            raise ReplayOptionInvalid(
                 f"the fault '{point.fault}' can't happen at {point.tool}, because of how that tool is declared: "
                 "choose a step with an effect, or another kind of fault"
             )
         return ""
 
-    def _unrecorded_call(self, player: Player) -> str:
-        """Describe the first call of a tool or a model that the bundle has not answered; empty if there is none."""
+    def _unrecorded_call(self, player: ToolResultPlayer) -> str:
+        """Describe the first call of a tool or a model that is not in the bundle; empty if there is none."""
         if player.unreachable:
             return player.unreachable
-        missing = player.missing or self._answers.missing
+        missing = player.missing or self._responses.missing
         if missing:
             return f"{missing}\n{RECORD_AGAIN}"
         # A model call that has started without a look-up in the cache went to its provider.
-        if player.models_started > self._answers.asked and not self._options.record:
+        if player.models_started > self._responses.lookup_count and not self._options.record:
             return "a model that a node creates has bypassed the bundle: call it with invoke(), and without cache="
         return ""
 

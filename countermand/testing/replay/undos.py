@@ -3,12 +3,12 @@
 from collections.abc import Collection, Iterable
 
 from countermand.saga.model.reports import LASTING
-from countermand.testing.faults import Fault, State, Write, differing
+from countermand.testing.fault_injection import InjectedFault, ObservedWrite, State, differing
+from countermand.testing.observed_run import ObservedRun, describe_changes
 from countermand.testing.replay.player import RealTools
-from countermand.testing.watched_run import WatchedRun, describe_changes
 
 
-async def find_gaps(run: WatchedRun, real: RealTools) -> list[str]:
+async def find_gaps(run: ObservedRun, real: RealTools) -> list[str]:
     """Revoke what a run has committed, and describe each effect that should be gone but is not known to be."""
     await run.end_sagas()
     committed = [saga_id for saga_id, report in run.reports.items() if report.state in LASTING]
@@ -24,16 +24,16 @@ async def find_gaps(run: WatchedRun, real: RealTools) -> list[str]:
     if writes and not any(real.includes(write.tool.name) for write in writes):
         gaps.append(f"the state tests no undo, since none of {_names(writes)} is real: name one")
     # After a fault, a call may rightly change nothing, as when it arrives after its undo.
-    if run.injector.point.fault is Fault.NONE and (unseen := _names(_unseen(run, real))):
+    if run.injector.point.fault is InjectedFault.NONE and (unseen := _names(_unseen(run, real))):
         gaps.append(f"the state does not show the effect of {unseen}, so no undo is verified: add it to the state")
     return gaps
 
 
-def _gaps_in_state(run: WatchedRun, after: State, revoked: Collection[str]) -> list[str]:
+def _gaps_in_state(run: ObservedRun, after: State, revoked: Collection[str]) -> list[str]:
     """Describe each path that differs from before the run, and blame it on the last write that has touched it."""
     gaps: list[str] = []
     unexplained = differing(run.before, after) - run.irreversible_paths()
-    for write, residual in run.left_to_a_person():
+    for write, residual in run.needing_operator():
         # The saga admits that this effect remains, so its undo has not failed silently. After a rollback, the saga's
         # ending shows that, and the replay compares endings. It does not compare a revocation, so that is a gap here.
         unexplained -= write.changed
@@ -53,7 +53,7 @@ def _gaps_in_state(run: WatchedRun, after: State, revoked: Collection[str]) -> l
     return gaps
 
 
-def describe_untested(run: WatchedRun, real: RealTools, *, has_state: bool) -> list[str]:
+def describe_untested(run: ObservedRun, real: RealTools, *, has_state: bool) -> list[str]:
     """One sentence for each kind of code that the replay has not tested."""
     writes = run.injector.writes
     real_undos = [write for write in writes if write.tool.undo and real.includes(write.tool.name)]
@@ -70,11 +70,11 @@ def describe_untested(run: WatchedRun, real: RealTools, *, has_state: bool) -> l
     return notes
 
 
-def _unseen(run: WatchedRun, real: RealTools) -> list[Write]:
+def _unseen(run: ObservedRun, real: RealTools) -> list[ObservedWrite]:
     """The real, compensable calls that have succeeded, and of which the state has shown nothing."""
     made = [write for write in run.injector.writes if write.result is not None and not write.is_irreversible]
     return [write for write in made if real.includes(write.tool.name) and not (write.changed or write.undo_changed)]
 
 
-def _names(writes: Iterable[Write]) -> str:
+def _names(writes: Iterable[ObservedWrite]) -> str:
     return ", ".join(dict.fromkeys(write.tool.name for write in writes))

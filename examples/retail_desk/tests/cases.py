@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from countermand.testing import Expect, ScriptCall, ScriptStep
+from countermand.testing import ScriptCall, ScriptExpectation, ScriptStep
 
 SMALL = Path(__file__).parent / "small"
 SHARED = Path(os.environ.get("SHARED_CASES") or Path(__file__).parents[4] / "shared" / "cases") / "tau2-retail"
@@ -90,7 +90,7 @@ class Plan:
         writes = [
             ScriptStep(calls=(ScriptCall(tool=action["name"], args=action["arguments"]),)) for action in self.actions
         ]
-        last = Expect(last_tool=self.actions[-1]["name"])
+        last = ScriptExpectation(last_tool=self.actions[-1]["name"])
         return find_user, looked_up, *writes, ScriptStep(expect=last, say="Done.")
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from countermand import Countermand, Plan, PlannedStep, Policy, SagaReport, SagaState, Team
-from countermand.operations import Choice, Decision, decide
+from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.saga import PlannedSaga
 from countermand.testing import ScriptCall, ScriptStep, until
 from countermand.tools import JsonObject
@@ -86,7 +86,9 @@ async def test_the_residual_can_be_undone_once_the_later_change_is_undone(sagas:
 
     await sagas.arevoke(second.id, by="test", reason="sent back")
     assert await street() == "1 First Street"
-    decided = await decide(await sagas.client(), first.id, Decision(step_no=1, choice=Choice.RETRY, by="test"))
+    decided = await decide(
+        await sagas.client(), first.id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="test")
+    )
 
     assert decided.settled
     assert await small_shop.snapshot() == start

@@ -7,8 +7,8 @@ import pytest
 
 from countermand import Countermand, SagaState, Team
 from countermand.agents import ServedGraph, TurnResult
-from countermand.saga import Compensation
-from countermand.testing import CheckFailed, Fault, ScriptStep, check
+from countermand.saga import CompensationStatus
+from countermand.testing import CheckFailed, InjectedFault, ScriptStep, check
 from retail_desk.seed import fill, records
 from retail_desk.tools import TOOLS
 
@@ -71,7 +71,10 @@ async def test_a_plan_that_fails_at_any_write_leaves_no_change(play: Play, shop:
                     results = await play(*(plan.script for plan in batch))
 
                     ended = [
-                        (turn.saga.state, sum(1 for step in turn.saga.steps if step.compensation is Compensation.DONE))
+                        (
+                            turn.saga.state,
+                            sum(1 for step in turn.saga.steps if step.compensation is CompensationStatus.DONE),
+                        )
                         for turn in results
                     ]
                     undone = [plan.accepted.index(write) for plan in batch]
@@ -109,7 +112,7 @@ async def test_a_failed_plan_does_not_affect_concurrent_plans(cases: Cases, play
 
 
 def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop: Shop, full: bool) -> None:
-    sagas, faults = Countermand(TOOLS, name="retail"), [*Fault] if full else [Fault.LOST_ANSWER]
+    sagas, faults = Countermand(TOOLS, name="retail"), [*InjectedFault] if full else [InjectedFault.LOST_ANSWER]
     for plan in [plan for cases in ALL for plan in cases.plans] if full else [SMALL_SET.plans[1]]:
         fill(plan.cases.shop)
 
@@ -126,4 +129,4 @@ def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop:
         gaps = {trial.fix.partition(",")[0] for trial in report.trials if trial.fix} | {*report.undeclared}
         assert gaps == ({"modify_user_address: nothing shows its effect"} if plan.id == "110" else set()), str(report)
         # The answer of a write that the shop refuses can be lost too.
-        assert sum(trial.fault is Fault.LOST_ANSWER for trial in report.trials) == len(plan.actions)
+        assert sum(trial.fault is InjectedFault.LOST_ANSWER for trial in report.trials) == len(plan.actions)

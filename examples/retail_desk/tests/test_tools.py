@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel
 
 from countermand import Countermand, Plan, PlannedStep, Policy, StepContext, ToolRefused
-from countermand.testing import Fault, check, load_tools
+from countermand.testing import InjectedFault, check, load_tools
 from countermand.tools import JsonObject, ToolSpec
 
 from .conftest import Shop
@@ -113,7 +113,9 @@ def test_no_fault_of_a_tool_leaves_a_change(name: str, small_shop: Shop, full: b
     )
     run = partial(sagas.run_plan, Plan(steps=(step,), policy=Policy(check_ownership=False)))
 
-    assert check(sagas, run, state=small_shop.snapshot, faults=[*Fault] if full else [Fault.LATE_REQUEST]).passed
+    assert check(
+        sagas, run, state=small_shop.snapshot, faults=[*InjectedFault] if full else [InjectedFault.LATE_REQUEST]
+    ).passed
 
 
 @pytest.mark.parametrize(("name", "args", "error"), REFUSALS)

@@ -1,4 +1,4 @@
-"""The script by which Alembic runs migrations. ``Schema.migrate`` gives it a connection that is in a transaction."""
+"""Alembic's environment script. ``VersionedSchema.migrate`` passes it a connection with an open transaction."""
 
 from alembic import context
 

@@ -12,7 +12,7 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, compensable
 from countermand.operations import revoke
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptedModel, until
 from countermand.testing.servers import DEADLINE

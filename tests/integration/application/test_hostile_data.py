@@ -22,22 +22,22 @@ from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, SagaState
-from countermand.agents.graphs.threads import STAMP
+from countermand.agents.langgraph.threads.thread import SAGA_REF_KEY
 from countermand.agents.messages import Messages
 from countermand.agents.models.scripted import load_script
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import Context
+from countermand.cache.values import SessionContext
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep, recorded_steps
-from countermand.saga.model.types import JsonObject, Outcome, StepContext
-from countermand.saga.model.values import EXACT_VALUE
-from countermand.saga.records.store import Records, prepare
+from countermand.saga.model.serialization import EXACT_VALUE
+from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
+from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.testing.replay.bundle import load_bundle
-from countermand.tools.adapters.results import AnyResults, ExternalResult
+from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult
 from tests.support.histories import HISTORIES
 from tests.support.histories.files import load_histories
 from tests.support.own_graphs import GO, THREAD
@@ -98,7 +98,7 @@ class Stores:
     """Each reader stores a value where its format has room for one, and returns what it reads back."""
 
     client: Client
-    redis: Connection
+    redis: RedisConnection
     folder: Path
 
     async def exported_history(self, value: JsonObject) -> object:
@@ -115,31 +115,33 @@ class Stores:
 
     async def record(self, value: JsonObject) -> object:
         now, call = datetime.now(UTC), StepContext(saga_id="a", step_no=1, key="a:1")
-        step = RecordedStep(tool="book", call=call, args=value, outcome=Outcome.DONE, result=value)
+        step = RecordedStep(tool="book", call=call, args=value, outcome=CallOutcome.DONE, result=value)
         saga = ClosedSaga(id="a", state=SagaState.COMMITTED, steps=(step,), started=now, decided=now, task_queue="q")
         create_development_key(self.folder)
         with closing(AuditLog.in_folder(self.folder)) as log:
             entries = [RevokeEntry(seq=1, time=now, actor="user")]
             log.append("a", entries, await prepare(self.client, saga))
-            found = await Records(lambda: log.engine, log.trusted_keys, timedelta(days=1)).find(self.client, "a")
+            found = await SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=1)).find(
+                self.client, "a"
+            )
         return found and found.steps[0].result
 
     async def cache(self, value: JsonObject) -> object:
-        context = Context(tenant="default", session=self.folder.name, version=1, messages=(value,))
+        context = SessionContext(tenant="default", session=self.folder.name, version=1, messages=(value,))
         await ContextCache(self.redis).put(context.ref, context)
         found = await ContextCache(self.redis).get(context.ref)
         return found and found.messages[0]
 
 
 @pytest.fixture(scope="module")
-async def redis(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Connection]:
+async def redis(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[RedisConnection]:
     with RedisServer(valkey_program(), tmp_path_factory.mktemp("valkey")) as server:
-        async with Connection(server.url, PATIENT) as connection:
+        async with RedisConnection(server.url, PATIENT) as connection:
             yield connection
 
 
 @pytest.fixture
-def stores(temporal_local: Client, redis: Connection, tmp_path: Path) -> Stores:
+def stores(temporal_local: Client, redis: RedisConnection, tmp_path: Path) -> Stores:
     return Stores(temporal_local, redis, tmp_path)
 
 
@@ -152,7 +154,7 @@ async def test_a_stored_value_stays_data(
 
     # What was read becomes a tool's result, or a message.
     with suppress(TypeError, ValueError):
-        AnyResults(Any).restore(ExternalResult.model_validate(read))
+        AnyResultSerializer(Any).restore(UntypedResult.model_validate(read))
     with suppress(TypeError, ValueError):
         Messages.validate_python([read])
     assert Messages.validate_python([{"type": "tool", "content": "", "tool_call_id": "1", "artifact": read}])
@@ -178,7 +180,9 @@ async def test_no_reader_takes_another_format(stores: Stores, chosen: list[str],
 async def test_a_checkpoints_stamp_stays_data(sagas: Countermand, chosen: list[str], value: object) -> None:
     builder: Any = StateGraph(MessagesState)
     graph = builder.add_edge(START, END).compile(InMemorySaver())
-    await graph.ainvoke(GO, {**THREAD, "metadata": {STAMP: json.dumps({"saga": "a", "run": "b", "earlier": value})}})
+    await graph.ainvoke(
+        GO, {**THREAD, "metadata": {SAGA_REF_KEY: json.dumps({"saga": "a", "run": "b", "earlier": value})}}
+    )
 
     with pytest.raises(CountermandError, match="its metadata was changed"):
         await sagas.areport(graph, THREAD)

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
@@ -27,26 +27,26 @@ async def raw(shared_valkey: RedisServer) -> AsyncGenerator[Redis]:
 
 
 @pytest.fixture
-async def connection(shared_valkey: RedisServer, raw: Redis) -> AsyncGenerator[Connection]:
+async def connection(shared_valkey: RedisServer, raw: Redis) -> AsyncGenerator[RedisConnection]:
     del raw
-    async with Connection(shared_valkey.url, PATIENT) as connection:
+    async with RedisConnection(shared_valkey.url, PATIENT) as connection:
         yield connection
 
 
 @pytest.fixture
-def cache(connection: Connection) -> ContextCache:
+def cache(connection: RedisConnection) -> ContextCache:
     return ContextCache(connection)
 
 
 @pytest.fixture
-def other_worker(connection: Connection) -> ContextCache:
+def other_worker(connection: RedisConnection) -> ContextCache:
     """The same cache in another worker, with a separate near cache."""
     return ContextCache(connection)
 
 
 @pytest.fixture
-def feed(connection: Connection) -> Feed:
-    return Feed(connection)
+def feed(connection: RedisConnection) -> SessionFeed:
+    return SessionFeed(connection)
 
 
 @pytest.fixture

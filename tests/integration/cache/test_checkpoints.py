@@ -17,22 +17,22 @@ from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from typing_extensions import override
 
-from countermand.cache.checkpoints import SerializedRow, SqlSaver, checkpoint_row, load_checkpoint
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.values import Snapshot
-from countermand.payloads.encryption import AesGcm
-from countermand.saga.storage.envelope import Undecodable
+from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer, checkpoint_row, load_checkpoint
+from countermand.cache.values import CachedCheckpoint
+from countermand.payloads.encryption import AesGcmCipher
+from countermand.saga.storage.envelope import UndecodableValue
 from tests.support.own_graphs import chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
-CIPHER = AesGcm([os.urandom(32)])
+CIPHER = AesGcmCipher([os.urandom(32)])
 
 
 async def assert_conforms(database: str | Path) -> None:
-    @checkpointer_test(name="SqlSaver")
-    async def saver() -> AsyncGenerator[SqlSaver]:
-        with closing(SqlSaver(database, CIPHER)) as opened:
+    @checkpointer_test(name="SqlCheckpointer")
+    async def saver() -> AsyncGenerator[SqlCheckpointer]:
+        with closing(SqlCheckpointer(database, CIPHER)) as opened:
             yield opened
 
     report = await validate(saver)
@@ -52,7 +52,7 @@ async def test_it_passes_langgraphs_conformance_suite(tmp_path: Path) -> None:
     await assert_conforms(tmp_path / "threads.db")
 
 
-class _ThroughRedis(SqlSaver):
+class _ThroughRedis(SqlCheckpointer):
     """Returns each checkpoint as the next turn gets it: from its snapshot in Redis."""
 
     cache: ContextCache
@@ -65,19 +65,19 @@ class _ThroughRedis(SqlSaver):
             return None
         row = self.read_row(saved.config)
         assert row is not None
-        written = Snapshot.of(row.plain, tenant=self.cache.tenant, session="suite", version=next(self.versions))
-        await self.cache.put_snapshot(written)
-        cached = await self.cache.snapshot("suite", written.digest)
+        written = CachedCheckpoint.of(row.plain, tenant=self.cache.tenant, session="suite", version=next(self.versions))
+        await self.cache.put_checkpoint(written)
+        cached = await self.cache.checkpoint("suite", written.digest)
         assert cached is not None
         return load_checkpoint(self.serde, checkpoint_row(saved.config, cached.plain), saved.pending_writes or [])
 
 
 async def test_its_checkpoints_pass_that_suite_through_the_redis_cache(tmp_path: Path) -> None:
     with RedisServer(valkey_program(), tmp_path) as server:
-        async with Connection(server.url, PATIENT, cipher=CIPHER) as redis:
+        async with RedisConnection(server.url, PATIENT, cipher=CIPHER) as redis:
 
             @checkpointer_test(name="through Redis")
-            async def saver() -> AsyncGenerator[SqlSaver]:
+            async def saver() -> AsyncGenerator[SqlCheckpointer]:
                 with closing(_ThroughRedis(tmp_path / "threads.db", CIPHER)) as opened:
                     opened.cache = ContextCache(redis)
                     yield opened
@@ -91,7 +91,7 @@ async def test_its_checkpoints_pass_that_suite_through_the_redis_cache(tmp_path:
 class CompactedThread:
     """A thread whose turns are compacted, each from the checkpoint of any earlier turn."""
 
-    def __init__(self, saver: SqlSaver) -> None:
+    def __init__(self, saver: SqlCheckpointer) -> None:
         self.saver = saver
         self.name = uuid.uuid4().hex
         self.graph = chain(chain(_idle), _idle, checkpointer=saver)
@@ -112,7 +112,7 @@ class CompactedThread:
 
 
 def assert_compacts(database: str | Path) -> None:
-    with closing(SqlSaver(database, CIPHER)) as saver:
+    with closing(SqlCheckpointer(database, CIPHER)) as saver:
         chat = CompactedThread(saver)
         first = chat.turn("a", None)
         second = chat.turn("b", first)
@@ -132,19 +132,19 @@ def test_compaction_keeps_the_checkpoint_of_each_turn_on_any_branch(tmp_path: Pa
 
 
 def test_a_delta_can_not_be_given_another_base(tmp_path: Path) -> None:
-    with closing(SqlSaver(tmp_path / "threads.db", CIPHER)) as saver:
+    with closing(SqlCheckpointer(tmp_path / "threads.db", CIPHER)) as saver:
         chat = CompactedThread(saver)
         first = chat.turn("a", None)
         third = chat.turn("c", chat.turn("b", first))
         with closing(sqlite3.connect(tmp_path / "threads.db")) as intruder, intruder:
             intruder.execute("UPDATE thread_checkpoints SET base = ? WHERE base IS NOT NULL", [third.checkpoint_id])
 
-        with pytest.raises(Undecodable, match="was changed"):
+        with pytest.raises(UndecodableValue, match="was changed"):
             chat.texts_at(first)
 
 
 def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None:
-    with closing(SqlSaver(tmp_path / "threads.db", CIPHER)) as saver:
+    with closing(SqlCheckpointer(tmp_path / "threads.db", CIPHER)) as saver:
         graph = chain(_idle, checkpointer=saver)
         graph.invoke({"messages": ["a flight to Oslo"]}, thread("ada"))
         stored = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
@@ -153,12 +153,12 @@ def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None
         with closing(sqlite3.connect(tmp_path / "threads.db")) as intruder, intruder:
             intruder.execute("UPDATE thread_checkpoints SET thread = 'eve'")
 
-        with pytest.raises(Undecodable, match="copied from another place"):
+        with pytest.raises(UndecodableValue, match="copied from another place"):
             graph.get_state(thread("eve"))
 
 
 def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) -> None:
-    with closing(SqlSaver(tmp_path / "threads.db", None)) as saver:
+    with closing(SqlCheckpointer(tmp_path / "threads.db", None)) as saver:
         graph = chain(_idle, checkpointer=saver)
         for name, text in ("ada", "Oslo"), ("bob", "Rome"):
             graph.invoke({"messages": [text]}, thread(name))

@@ -2,10 +2,10 @@ import pytest
 from cryptography.fernet import Fernet
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.values import CacheCounters
-from countermand.saga.storage.envelope import Envelope
+from countermand.saga.storage.envelope import EnvelopeCodec
 from tests.support.contexts import KEY, context
 
 
@@ -45,7 +45,7 @@ async def test_a_near_value_does_not_match_another_sessions_ref(cache: ContextCa
     assert cache.counters() == CacheCounters(puts=1, misses_absent=1)
 
 
-async def test_the_near_cache_evicts_the_least_recently_used_context(connection: Connection, raw: Redis) -> None:
+async def test_the_near_cache_evicts_the_least_recently_used_context(connection: RedisConnection, raw: Redis) -> None:
     old, used, new = (context(version) for version in (1, 2, 3))
     small = ContextCache(connection, near_bytes=2 * len(old.canonical))
     await small.put(old.ref, old)
@@ -91,7 +91,7 @@ async def test_an_older_version_does_not_replace_a_newer(cache: ContextCache, ot
 
 
 async def test_at_an_equal_version_the_digest_of_the_ref_wins(
-    cache: ContextCache, other_worker: ContextCache, connection: Connection
+    cache: ContextCache, other_worker: ContextCache, connection: RedisConnection
 ) -> None:
     accepted, zombie = context(5, text="accepted"), context(5, text="from a late attempt")
     await cache.put(accepted.ref, accepted)
@@ -125,7 +125,9 @@ async def test_a_ref_that_does_not_match_its_context_is_refused(cache: ContextCa
         await cache.put(context(2).ref, context(1))
 
 
-async def test_another_tenants_context_is_neither_stored_nor_found(cache: ContextCache, connection: Connection) -> None:
+async def test_another_tenants_context_is_neither_stored_nor_found(
+    cache: ContextCache, connection: RedisConnection
+) -> None:
     other = ContextCache(connection, tenant="other")
     theirs = context(tenant="other")
     await other.put(theirs.ref, theirs)
@@ -151,24 +153,26 @@ async def test_a_large_context_is_compressed(cache: ContextCache, other_worker: 
     assert await other_worker.get(large.ref) == large
 
 
-async def test_a_context_over_the_limit_is_not_sent(connection: Connection, raw: Redis) -> None:
-    cache = ContextCache(connection, envelope=Envelope(max_bytes=1000))
+async def test_a_context_over_the_limit_is_not_sent(connection: RedisConnection, raw: Redis) -> None:
+    cache = ContextCache(connection, envelope=EnvelopeCodec(max_bytes=1000))
     large = context(text="x" * 1000)
     assert not await cache.put(large.ref, large)
     assert cache.counters() == CacheCounters(too_large=1)
     assert await raw.dbsize() == 0
 
 
-async def test_a_context_exactly_at_the_size_limit_is_stored(connection: Connection) -> None:
+async def test_a_context_exactly_at_the_size_limit_is_stored(connection: RedisConnection) -> None:
     base = context(text="x" * 1000)
-    envelope = Envelope(max_bytes=len(base.canonical))
+    envelope = EnvelopeCodec(max_bytes=len(base.canonical))
     assert await ContextCache(connection, envelope=envelope).put(base.ref, base)
     assert await ContextCache(connection, envelope=envelope).get(base.ref) == base
 
 
 @pytest.mark.parametrize("text", ["a secret", "a secret " * 10_000], ids=["small", "compressed"])
-async def test_with_a_cipher_nothing_is_stored_in_plain_text(connection: Connection, raw: Redis, text: str) -> None:
-    envelope = Envelope(cipher=Fernet(Fernet.generate_key()))
+async def test_with_a_cipher_nothing_is_stored_in_plain_text(
+    connection: RedisConnection, raw: Redis, text: str
+) -> None:
+    envelope = EnvelopeCodec(cipher=Fernet(Fernet.generate_key()))
     base = context(text=text)
     await ContextCache(connection, envelope=envelope).put(base.ref, base)
     stored = await raw.get(KEY)
@@ -178,9 +182,9 @@ async def test_with_a_cipher_nothing_is_stored_in_plain_text(connection: Connect
     assert await ContextCache(connection, envelope=envelope).get(base.ref) == base
 
 
-async def test_a_value_encrypted_with_another_key_is_a_miss(connection: Connection) -> None:
+async def test_a_value_encrypted_with_another_key_is_a_miss(connection: RedisConnection) -> None:
     base = context()
-    await ContextCache(connection, envelope=Envelope(cipher=Fernet(Fernet.generate_key()))).put(base.ref, base)
-    other = ContextCache(connection, envelope=Envelope(cipher=Fernet(Fernet.generate_key())))
+    await ContextCache(connection, envelope=EnvelopeCodec(cipher=Fernet(Fernet.generate_key()))).put(base.ref, base)
+    other = ContextCache(connection, envelope=EnvelopeCodec(cipher=Fernet(Fernet.generate_key())))
     assert await other.get(base.ref) is None
     assert other.counters() == CacheCounters(poisoned=1)

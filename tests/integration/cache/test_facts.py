@@ -6,11 +6,11 @@ from fastmcp.client.transports import FastMCPTransport
 from fastmcp.exceptions import ToolError
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cache.values import CacheCounters, Fact, Facts, PutFact
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.values import CacheCounters, PutFactRequest, SessionFact, SessionFacts
 from countermand.saga.model.types import JsonObject
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import RedisServer
@@ -20,9 +20,9 @@ KEY = "cm:{default/s1}:facts"
 Mcp = Client[FastMCPTransport]
 
 
-def facts(version: int = 1, *, city: str = "Bonn", tenant: str = "default") -> Facts:
-    city_fact = Fact(name="city", value=city, version=version)
-    return Facts(tenant=tenant, session="s1", version=version, facts=(city_fact,))
+def facts(version: int = 1, *, city: str = "Bonn", tenant: str = "default") -> SessionFacts:
+    city_fact = SessionFact(name="city", value=city, version=version)
+    return SessionFacts(tenant=tenant, session="s1", version=version, facts=(city_fact,))
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def sessions() -> Sessions:
 
 
 @pytest.fixture
-async def mcp(sessions: Sessions, cache: ContextCache, feed: Feed) -> AsyncGenerator[Mcp]:
+async def mcp(sessions: Sessions, cache: ContextCache, feed: SessionFeed) -> AsyncGenerator[Mcp]:
     async with Client(create_server(sessions, cache, feed)) as client:
         yield client
 
@@ -66,7 +66,9 @@ async def test_the_key_of_facts_has_the_sessions_hash_tag(cache: ContextCache, r
     assert await raw.keys() == [KEY.encode()]
 
 
-async def test_another_tenants_facts_are_neither_stored_nor_read(cache: ContextCache, connection: Connection) -> None:
+async def test_another_tenants_facts_are_neither_stored_nor_read(
+    cache: ContextCache, connection: RedisConnection
+) -> None:
     await ContextCache(connection, tenant="other").put_facts(facts(tenant="other"))
     with pytest.raises(ValueError, match=r"^facts: tenant 'other' "):
         await cache.put_facts(facts(tenant="other"))
@@ -96,7 +98,7 @@ async def test_mcp_reads_facts_from_the_cache_and_from_the_workflow_when_redis_l
 
 async def test_after_a_version_conflict_the_current_facts_are_read(mcp: Mcp, sessions: Sessions) -> None:
     await call(mcp, "put_fact", name="city", value="Bonn", expected_version=0)
-    await sessions.put_fact("s1", PutFact(name="city", value="Ulm", expected_version=1))
+    await sessions.put_fact("s1", PutFactRequest(name="city", value="Ulm", expected_version=1))
     assert (await call(mcp, "get_facts"))["version"] == 1
 
     conflict = await call(mcp, "put_fact", name="city", value="Rome", expected_version=1)
@@ -113,9 +115,9 @@ async def test_a_refused_fact_returns_the_reason(mcp: Mcp) -> None:
 async def test_without_redis_facts_are_stored_in_and_read_from_the_workflow(
     sessions: Sessions, valkey: RedisServer
 ) -> None:
-    async with Connection(valkey.url) as connection:
+    async with RedisConnection(valkey.url) as connection:
         valkey.kill()
-        async with Client(create_server(sessions, ContextCache(connection), Feed(connection))) as mcp:
+        async with Client(create_server(sessions, ContextCache(connection), SessionFeed(connection))) as mcp:
             stored = await call(mcp, "put_fact", name="city", value="Bonn", expected_version=0)
             read = await call(mcp, "get_facts")
     assert stored == {"name": "city", "value": "Bonn", "version": 1}

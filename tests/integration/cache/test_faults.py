@@ -6,10 +6,10 @@ import time
 import pytest
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
-from countermand.cache.values import CacheCounters, ContextRef, FeedLost
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.values import CacheCounters, ContextRef, FeedDisconnected
 from countermand.testing.servers import until
 from tests.support.contexts import KEY, context
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -20,7 +20,7 @@ SLOW = ConnectionOptions(budget=0.5)
 """A budget that is long compared with what a busy machine adds to it."""
 
 
-async def turn(cache: ContextCache, feed: Feed, ref: ContextRef) -> None:
+async def turn(cache: ContextCache, feed: SessionFeed, ref: ContextRef) -> None:
     """The Redis operations of one turn: read the base, store the new context, append an event."""
     await cache.get(ref)
     await cache.put(ref, GOOD)
@@ -37,8 +37,8 @@ async def test_a_flushed_redis_is_refilled(cache: ContextCache, other_worker: Co
 
 
 async def test_a_hung_redis_delays_all_turns_together_by_two_budgets(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, SLOW) as connection:
-        cache, feed = ContextCache(connection, near_bytes=0), Feed(connection)
+    async with RedisConnection(valkey.url, SLOW) as connection:
+        cache, feed = ContextCache(connection, near_bytes=0), SessionFeed(connection)
         valkey.hang()
         start = time.perf_counter()
         for _ in range(20):
@@ -54,7 +54,7 @@ async def test_a_hung_redis_delays_all_turns_together_by_two_budgets(valkey: Red
 
 
 async def test_many_callers_at_once_do_not_queue_behind_a_hung_redis(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, SLOW) as connection:
+    async with RedisConnection(valkey.url, SLOW) as connection:
         cache = ContextCache(connection)
         valkey.hang()
         start = time.perf_counter()
@@ -67,7 +67,7 @@ async def test_many_callers_at_once_do_not_queue_behind_a_hung_redis(valkey: Red
 
 async def test_after_a_hang_redis_is_used_again(valkey: RedisServer) -> None:
     options = ConnectionOptions(open_for=0.001)
-    async with Connection(valkey.url, options) as connection:
+    async with RedisConnection(valkey.url, options) as connection:
         cache = ContextCache(connection, near_bytes=0)
         valkey.hang()
         while connection.status.circuit == "closed":
@@ -80,7 +80,7 @@ async def test_after_a_hang_redis_is_used_again(valkey: RedisServer) -> None:
 
 
 async def test_the_near_cache_serves_while_redis_hangs(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, PATIENT) as connection:
+    async with RedisConnection(valkey.url, PATIENT) as connection:
         cache = ContextCache(connection)
         await cache.put(GOOD.ref, GOOD)
         valkey.hang()
@@ -90,15 +90,15 @@ async def test_the_near_cache_serves_while_redis_hangs(valkey: RedisServer) -> N
 
 @pytest.mark.smoke
 async def test_a_killed_redis_is_a_miss_and_a_restarted_one_is_used(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, PATIENT) as connection:
-        cache, feed = ContextCache(connection, near_bytes=0), Feed(connection)
+    async with RedisConnection(valkey.url, PATIENT) as connection:
+        cache, feed = ContextCache(connection, near_bytes=0), SessionFeed(connection)
         await cache.put(GOOD.ref, GOOD)
         valkey.kill()
 
         assert await cache.get(GOOD.ref) is None
         assert not await cache.put(GOOD.ref, GOOD)
         assert await feed.append("s1", "token", {}) is None
-        assert await feed.read("s1") == FeedLost(after="0")
+        assert await feed.read("s1") == FeedDisconnected(after="0")
         assert cache.counters() == CacheCounters(puts=1, misses_unavailable=1, puts_unavailable=1, circuit_open=1)
         assert connection.status.circuit == "open"
 
@@ -111,7 +111,7 @@ async def test_a_killed_redis_is_a_miss_and_a_restarted_one_is_used(valkey: Redi
 
 async def test_a_redis_that_starts_later_is_used_once_it_is_up(valkey: RedisServer) -> None:
     valkey.kill()
-    async with Connection(valkey.url, ConnectionOptions(budget=10, open_for=0.001)) as connection:
+    async with RedisConnection(valkey.url, ConnectionOptions(budget=10, open_for=0.001)) as connection:
         cache = ContextCache(connection)
         assert connection.status.circuit == "open"
         assert not await cache.put(GOOD.ref, GOOD)
@@ -121,18 +121,18 @@ async def test_a_redis_that_starts_later_is_used_once_it_is_up(valkey: RedisServ
 
 
 async def test_a_redis_without_memory_does_not_open_the_circuit(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, PATIENT) as connection, Redis(port=valkey.port) as admin:
+    async with RedisConnection(valkey.url, PATIENT) as connection, Redis(port=valkey.port) as admin:
         cache = ContextCache(connection)
         await admin.config_set("maxmemory", "1")
         assert not await cache.put(GOOD.ref, GOOD)
-        assert await Feed(connection).append("s1", "token", {}) is None
+        assert await SessionFeed(connection).append("s1", "token", {}) is None
         assert cache.counters() == CacheCounters(puts_unavailable=1)
         assert connection.status.circuit == "closed"
         assert "maxmemory" in (connection.status.last_error or "")
 
 
 async def test_a_poisoned_value_that_cannot_be_removed_is_still_a_miss(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, PATIENT) as connection, Redis(port=valkey.port) as admin:
+    async with RedisConnection(valkey.url, PATIENT) as connection, Redis(port=valkey.port) as admin:
         cache = ContextCache(connection)
         await admin.set(KEY, b"poison")
         await admin.acl_setuser("default", enabled=True, commands=["-unlink"])

@@ -7,10 +7,10 @@ from fastmcp.client.client import CallToolResult
 from fastmcp.client.transports import FastMCPTransport
 from fastmcp.exceptions import McpError, ToolError
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
+from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import CacheCounters
 from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
@@ -21,7 +21,7 @@ Mcp = Client[FastMCPTransport]
 
 
 @pytest.fixture
-async def mcp(cache: ContextCache, feed: Feed) -> AsyncGenerator[Mcp]:
+async def mcp(cache: ContextCache, feed: SessionFeed) -> AsyncGenerator[Mcp]:
     async with Client(create_server(Sessions(), cache, feed)) as client:
         yield client
 
@@ -68,9 +68,9 @@ async def test_a_context_missing_from_redis_is_read_from_the_database_and_cached
 
 
 async def test_without_redis_a_context_is_read_from_the_database(valkey: RedisServer) -> None:
-    async with Connection(valkey.url, PATIENT.model_copy(update={"open_for": 600})) as connection:
+    async with RedisConnection(valkey.url, PATIENT.model_copy(update={"open_for": 600})) as connection:
         valkey.kill()
-        cache, feed = ContextCache(connection), Feed(connection)
+        cache, feed = ContextCache(connection), SessionFeed(connection)
         async with Client(create_server(Sessions(), cache, feed)) as mcp:
             answer = await call(mcp, "get_context", session="s1")
             assert (answer["source"], answer["digest"]) == ("database", context(3).digest)
@@ -90,7 +90,7 @@ async def test_unknown_sessions_and_other_tenants_sessions_are_not_found(mcp: Mc
         await mcp.call_tool("put_fact", {"session": session, "name": "f", "value": 1, "expected_version": 0})
 
 
-async def test_another_tenants_context_in_redis_is_not_found(mcp: Mcp, connection: Connection) -> None:
+async def test_another_tenants_context_in_redis_is_not_found(mcp: Mcp, connection: RedisConnection) -> None:
     theirs = context(session="theirs", tenant="other")
     await ContextCache(connection, tenant="other").put(theirs.ref, theirs)
     with pytest.raises(ToolError, match="not found"):
@@ -114,7 +114,7 @@ async def test_a_conflict_is_an_error_that_carries_the_current_version(mcp: Mcp)
     assert (await call(mcp, "get_facts", session="s1"))["facts"] == [{"name": "city", "value": "Bonn", "version": 1}]
 
 
-async def test_a_feed_is_read_page_by_page(mcp: Mcp, feed: Feed) -> None:
+async def test_a_feed_is_read_page_by_page(mcp: Mcp, feed: SessionFeed) -> None:
     ids = [await feed.append("s1", "step", {"n": n}) for n in range(3)]
     page = await call(mcp, "read_feed", session="s1", count=2)
     assert page["available"] is True

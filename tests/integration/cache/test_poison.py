@@ -5,10 +5,10 @@ import pickle
 import pytest
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.values import CacheCounters
-from countermand.saga.storage.envelope import Envelope, Place
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation
 from tests.support.contexts import KEY, context
 
 GOOD = context()
@@ -16,7 +16,7 @@ MIB = 2**20
 
 
 def stored(plain: bytes, *, version: int = 1, tenant: str = "default", session: str = "s1", kind: str = "ctx") -> bytes:
-    return b"%d\n%s" % (version, Envelope().seal(plain, Place(tenant, kind, (session, version))))
+    return b"%d\n%s" % (version, EnvelopeCodec().seal(plain, StorageLocation(tenant, kind, (session, version))))
 
 
 POISON = {
@@ -86,9 +86,9 @@ async def test_a_put_replaces_a_key_of_another_type(
     assert await other_worker.get(GOOD.ref) == GOOD
 
 
-async def test_a_value_over_the_readers_size_limit_is_a_miss(connection: Connection) -> None:
+async def test_a_value_over_the_readers_size_limit_is_a_miss(connection: RedisConnection) -> None:
     large = context(text="x" * 3000)
     await ContextCache(connection).put(large.ref, large)
-    small = ContextCache(connection, envelope=Envelope(max_bytes=2000))
+    small = ContextCache(connection, envelope=EnvelopeCodec(max_bytes=2000))
     assert await small.get(large.ref) is None
     assert small.counters() == CacheCounters(poisoned=1)

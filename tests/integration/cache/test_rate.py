@@ -1,11 +1,11 @@
 import asyncio
 import time
 
-from countermand.cache.connection import Connection, SharedRate
+from countermand.cache.connection import RedisConnection, RedisRateLimiter
 
 
-async def test_processes_share_a_rate(connection: Connection) -> None:
-    processes, began = [SharedRate(connection, "models", 20) for _ in range(5)], time.monotonic()
+async def test_processes_share_a_rate(connection: RedisConnection) -> None:
+    processes, began = [RedisRateLimiter(connection, "models", 20) for _ in range(5)], time.monotonic()
 
     await asyncio.gather(*(rate.wait("chats") for rate in processes))
 

@@ -23,29 +23,29 @@ from pydantic import BaseModel
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
-from countermand.cache.serializer import DataSerializer
-from countermand.cache.values import Facts, Snapshot
+from countermand.cache.serializer import SafeCheckpointSerializer
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.cache.values import CachedCheckpoint, SessionFacts
 from countermand.payloads.converter import data_converter
-from countermand.payloads.encryption import AesGcm
+from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Outcome, Principal, StepContext
-from countermand.saga.records.lines import Search
-from countermand.saga.records.store import Records, prepare
-from countermand.saga.storage.envelope import Undecodable
+from countermand.saga.model.types import CallOutcome, Principal, StepContext
+from countermand.saga.records.search import SagaQuery
+from countermand.saga.records.store import SagaRecordStore, prepare
+from countermand.saga.storage.envelope import UndecodableValue
 from tests.support.audit.trails import Trail, order
 from tests.support.contexts import context
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 
-CIPHER = AesGcm([os.urandom(32)])
+CIPHER = AesGcmCipher([os.urandom(32)])
 TENANTS = ("acme", "globex")
 
 HARMLESS = {
@@ -110,7 +110,7 @@ def refund(tenant: str) -> ClosedSaga:
     call = StepContext(
         saga_id=tenant, execution=tenant[:4], step_no=1, key=tenant, principal=owner, locks=(f"once:refund:{tenant}",)
     )
-    step = RecordedStep(tool="refund", call=call, args={"order_id": tenant}, outcome=Outcome.DONE, result={})
+    step = RecordedStep(tool="refund", call=call, args={"order_id": tenant}, outcome=CallOutcome.DONE, result={})
     now = datetime.now(UTC)
     return ClosedSaga(id=tenant, state=SagaState.COMMITTED, steps=(step,), started=now, decided=now)
 
@@ -126,10 +126,10 @@ async def test_every_column_of_the_log_and_the_records(temporal_local: Client, t
     async def is_noticed() -> bool:
         try:
             with closing(AuditLog.in_folder(tmp_path)) as log:
-                records = Records(lambda: log.engine, log.trusted_keys, timedelta(days=1))
+                records = SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=1))
                 for tenant in TENANTS:
                     await records.claimant(client, f"once:refund:{tenant}")
-                    lines = await records.search(client, Principal(tenant=tenant), Search())
+                    lines = await records.search(client, Principal(tenant=tenant), SagaQuery())
                     assert {line.id for line in lines} <= {tenant}, "a tenant reads another's saga"
             return not Trail(tmp_path).verify().ok
         except AuditError:
@@ -140,16 +140,16 @@ async def test_every_column_of_the_log_and_the_records(temporal_local: Client, t
 
 async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
     path = tmp_path / "threads.db"
-    with closing(SqlSaver(path, CIPHER)) as saver:
+    with closing(SqlCheckpointer(path, CIPHER)) as saver:
         for name in TENANTS:
             thread: RunnableConfig = {"configurable": {"thread_id": name, "checkpoint_ns": name}}
             saver.put_writes(saver.put(thread, empty_checkpoint(), {}, {}), [("city", name)], f"task-{name}", name)
 
     async def is_noticed() -> bool:
         try:
-            with closing(SqlSaver(path, CIPHER)) as saver:
+            with closing(SqlCheckpointer(path, CIPHER)) as saver:
                 saved = [*saver.list(None)]
-        except (Undecodable, AuditError):
+        except (UndecodableValue, AuditError):
             return True
         # A write that was moved away from every checkpoint is never read, like one that was deleted.
         writes = [value for each in saved for _, _, value in each.pending_writes or ()]
@@ -159,20 +159,20 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
 
 
 async def test_every_kind_of_redis_value(shared_valkey: RedisServer, raw: Redis) -> None:
-    async def read_all(connection: Connection, tenant: str) -> list[bool]:
+    async def read_all(connection: RedisConnection, tenant: str) -> list[bool]:
         cache = ContextCache(connection, tenant=tenant)
-        snapshot = Snapshot(tenant=tenant, session="s1", version=1, data="")
-        events = await Feed(connection, tenant=tenant).read("s1")
-        values = [await cache.latest("s1"), await cache.facts("s1"), await cache.snapshot("s1", snapshot.digest)]
+        snapshot = CachedCheckpoint(tenant=tenant, session="s1", version=1, data="")
+        events = await SessionFeed(connection, tenant=tenant).read("s1")
+        values = [await cache.latest("s1"), await cache.facts("s1"), await cache.checkpoint("s1", snapshot.digest)]
         return [*(value is not None for value in values), isinstance(events, tuple) and bool(events)]
 
-    async with Connection(shared_valkey.url, PATIENT, cipher=CIPHER) as connection:
+    async with RedisConnection(shared_valkey.url, PATIENT, cipher=CIPHER) as connection:
         for tenant in TENANTS:
             cache = ContextCache(connection, tenant=tenant)
             await cache.put(context(tenant=tenant).ref, context(tenant=tenant))
-            await cache.put_facts(Facts(tenant=tenant, session="s1", version=1, facts=()))
-            await cache.put_snapshot(Snapshot(tenant=tenant, session="s1", version=1, data=""))
-            await Feed(connection, tenant=tenant).append("s1", "text", {"text": tenant})
+            await cache.put_facts(SessionFacts(tenant=tenant, session="s1", version=1, facts=()))
+            await cache.put_checkpoint(CachedCheckpoint(tenant=tenant, session="s1", version=1, data=""))
+            await SessionFeed(connection, tenant=tenant).append("s1", "text", {"text": tenant})
         keys = cast("list[bytes]", await raw.keys())
         dumps: dict[bytes, Any] = {key: await raw.dump(key) for key in keys}
         assert len(keys) == 8
@@ -206,7 +206,7 @@ class Leg(NamedTuple):
 
 
 def test_a_graphs_own_classes_are_rebuilt_although_no_schema_declares_them() -> None:
-    serializer = DataSerializer()
+    serializer = SafeCheckpointSerializer()
     value = [Leg(Trip(seats=[Seat(Colour.RED)])), Seat(Colour.RED), datetime.now(UTC), {1, 2}]
     assert serializer.loads_typed(serializer.dumps_typed(value)) == value
 
@@ -220,7 +220,7 @@ def test_a_checkpoint_calls_no_function_and_imports_no_module(
     for arguments in (target, [target], [target, "w"], {"path": target}, {"file": target, "mode": "w"}):
         call = ormsgpack.Ext(code, ormsgpack.packb([*callable_, arguments, "__call__"]))
         nested = ormsgpack.Ext(0, ormsgpack.packb(["builtins", "set", [call]]))
-        DataSerializer().loads_typed(("msgpack", ormsgpack.packb([call, nested])))
+        SafeCheckpointSerializer().loads_typed(("msgpack", ormsgpack.packb([call, nested])))
 
     assert [*tmp_path.iterdir()] == []
     assert "this" not in sys.modules
@@ -228,5 +228,5 @@ def test_a_checkpoint_calls_no_function_and_imports_no_module(
 
 @pytest.mark.parametrize("kind", ["pickle", "json"])
 def test_a_checkpoint_in_another_format_is_refused(kind: str) -> None:
-    with pytest.raises(Undecodable, match="which Countermand does not write"):
-        DataSerializer().loads_typed((kind, b"{}"))
+    with pytest.raises(UndecodableValue, match="which Countermand does not write"):
+        SafeCheckpointSerializer().loads_typed((kind, b"{}"))

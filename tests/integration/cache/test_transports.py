@@ -11,14 +11,14 @@ from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
 
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.mcp import http_config
-from countermand.servers.access.users import Quotas, Role, User, token_hash
-from countermand.servers.sessions import TOOL_RULES
+from countermand.servers.access.users import AuthenticatedUser, RequestQuotas, UserRole, token_hash
+from countermand.servers.mcp_sessions import TOOL_RULES
 from tests.support.contexts import context
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import RedisServer
@@ -45,8 +45,8 @@ READ_FEED: JsonObject = {
 
 
 @pytest.fixture
-async def url(cache: ContextCache, feed: Feed) -> AsyncGenerator[str]:
-    access = AccessControl({token_hash(TOKEN): User(name="ada", role=Role.VIEWER)}, Quotas(600))
+async def url(cache: ContextCache, feed: SessionFeed) -> AsyncGenerator[str]:
+    access = AccessControl({token_hash(TOKEN): AuthenticatedUser(name="ada", role=UserRole.VIEWER)}, RequestQuotas(600))
     config = http_config(create_server(Sessions(), cache, feed), access, TOOL_RULES)
     with listen() as listener:
         async with serve_app(config, listener):

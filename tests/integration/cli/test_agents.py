@@ -7,8 +7,8 @@ import pytest
 
 from countermand.cli import main
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import read_only
+from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.tools.decorators import read_only
 
 WITHOUT_LIMITS = "agents: [{name: clerk, instructions: Charge., tools: [quote_order, authorize_payment]}]\n"
 WARNING = (
@@ -47,13 +47,13 @@ def test_the_demo_has_four_agents_and_causes_no_warning(capsys: pytest.CaptureFi
     assert shown["warnings"] == []
 
 
-class FeedAnimal(Frozen):
+class FeedAnimal(FrozenModel):
     """Feed an animal."""
 
     animal_id: int
 
 
-class Animal(Frozen):
+class Animal(FrozenModel):
     """An animal."""
 
     id: int

@@ -12,7 +12,7 @@ from countermand.agents.models.names import with_absolute_paths
 from countermand.cli import main
 
 GLOBAL_FLAGS = {"--help", "-h", "--version"}
-ALWAYS_JSON = {("swarm", "report"), ("audit", "export"), ("audit", "prove")}
+ALWAYS_JSON = {("batch", "report"), ("audit", "export"), ("audit", "prove")}
 
 
 def commands(app: App, *path: str) -> Iterator[tuple[str, ...]]:
@@ -143,7 +143,7 @@ def test_the_doctor_reports_invalid_settings_as_findings(
         (("chat", "-m", "a", "--model", "a\udcff"), "--model"),
         (("saga", "show", "a\udcff"), "argument 3"),
         (("saga", "resolve", "--reason", "why", "a\udcff"), "argument 5"),
-        (("swarm", "report", "b", "--output", "a\udcff"), "--output"),
+        (("batch", "report", "b", "--output", "a\udcff"), "--output"),
         (("a\udcff",), "argument 1"),
     ],
 )
@@ -188,7 +188,7 @@ def test_a_binary_file_is_named_in_one_line(
 
 
 @pytest.mark.parametrize(
-    "command", [("chat", "-m", "hello"), ("saga", "list"), ("up",), ("saga", "recover"), ("swarm", "status", "b")]
+    "command", [("chat", "-m", "hello"), ("saga", "list"), ("up",), ("saga", "recover"), ("batch", "status", "b")]
 )
 @pytest.mark.parametrize("variables", [{"STATE_FOLDER": "/dev/null/state"}, {}])
 def test_an_unusable_home_folder_is_a_one_line_error(

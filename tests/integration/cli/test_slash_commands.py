@@ -7,7 +7,7 @@ import pytest
 from rich.console import Console
 
 from countermand import CountermandError
-from countermand.cli.commands.chat.terminal import run_command
+from countermand.cli.commands.chat.repl import run_command
 from countermand.testing import until
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest

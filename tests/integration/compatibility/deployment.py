@@ -28,10 +28,10 @@ from temporalio.service import RPCError
 from countermand import Countermand, Settings
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
-from countermand.saga.model.keys import undo_key_of
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.sagas import list_saga_ids
+from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.testing.servers import servers_group, until
 from tests.integration.compatibility.travel import AGENCY, CENTURY, Cancellation, agent_of, application

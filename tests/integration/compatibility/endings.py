@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from temporalio.client import Client
 
 from countermand import Plan, PlannedStep
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep

@@ -11,7 +11,7 @@ from importlib import import_module
 from cyclopts import App
 
 from countermand import SagaState, Settings
-from countermand.agents.chat.ending import Ending
+from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.main import app
 from countermand.cli.terminal.console import ERROR, OPEN, USAGE, exit_code_of
 from countermand.settings import PREFIX
@@ -85,6 +85,6 @@ def _exit_codes() -> Iterator[str]:
     yield f"exit code {ERROR} for an error"
     yield f"exit code {USAGE} for a usage error"
     yield f"exit code {OPEN} for a transaction that waits for the next message"
-    for ending in (*SagaState, *Ending):
+    for ending in (*SagaState, *TurnOutcome):
         if ending != "open":
             yield f"exit code {exit_code_of(ending)} for {ending}"

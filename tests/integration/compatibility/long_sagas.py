@@ -28,14 +28,14 @@ from countermand import (
     Toolset,
     compensable,
 )
-from countermand.operations import Completion, complete
+from countermand.operations import StepCompletion, complete
 from countermand.runtime.client import options_of
 from countermand.saga import PlannedSaga
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.locks.service import shard_of
-from countermand.saga.model.retries import APPEND, Retry
+from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
 from countermand.saga.recovery.janitor import Janitor
-from countermand.saga.recovery.retrying import RetryActivity
+from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
@@ -110,8 +110,8 @@ async def pending(sagas: Countermand, name: str) -> list[str]:
     running = asyncio.create_task(_run(sagas, Plan(steps=(transfer, *_plan("book_item:car").steps)), name))
     call = await awaited(client, name)
     BOOKS[name].transfer = "paid"
-    await complete(client, Completion(key=call.key, status="changed"))
-    await complete(client, Completion(key=(await running).pending[0].key, status="done"))
+    await complete(client, StepCompletion(key=call.key, status="changed"))
+    await complete(client, StepCompletion(key=(await running).pending[0].key, status="done"))
     await client.get_workflow_handle(f"residuals/{name}").result()
     return [name, *await _ids_of(client, "CompletionDelivery")]
 
@@ -147,7 +147,7 @@ async def batch(sagas: Countermand, _name: str) -> list[str]:
     graph: Any = create_agent(Obedient(script=()), SLOW_BANK.declared)
     await sagas.arun_batch(["book_item:flight", "book_item:car"], graph=sagas.serve(graph, name="batches"))
     client = await sagas.client()
-    return [*await _ids_of(client, "Swarm"), *await _ids_of(client, "StoredData")]
+    return [*await _ids_of(client, "BatchWorkflow"), *await _ids_of(client, "StoredData")]
 
 
 async def revocation_job(sagas: Countermand, name: str) -> list[str]:
@@ -183,7 +183,7 @@ async def retried_append(sagas: Countermand, name: str) -> list[str]:
     history = await client.get_workflow_handle(name).fetch_history()
     activities = [event.activity_task_scheduled_event_attributes for event in history.events]
     append = next(activity for activity in activities if activity.activity_type.name == APPEND)
-    retry = Retry(activity=APPEND, args=tuple(await client.data_converter.decode(append.input.payloads)))
+    retry = RetryActivityInput(activity=APPEND, args=tuple(await client.data_converter.decode(append.input.payloads)))
     await client.execute_workflow(RetryActivity.run, retry, id=f"audit/{name}", task_queue=sagas.task_queue)
     return [f"audit/{name}"]
 

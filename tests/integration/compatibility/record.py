@@ -14,8 +14,8 @@ from temporalio.api.workflowservice.v1 import UpdateNamespaceRequest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaRolledBack
-from countermand.agents.calls.recorder import read_runs
-from countermand.runtime.audit_log import open_checkpoints
+from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.runtime.databases import open_checkpoints
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, trust
 from countermand.testing.replay.bundle import make_bundle
 from countermand.testing.servers import until

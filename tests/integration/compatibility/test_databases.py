@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from countermand.saga.audit.checks import Verification
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
+from countermand.saga.audit.receipt_checks import VerificationReport
 from countermand.saga.audit.verify import verify
 from countermand.testing import until
 from tests.integration.compatibility.deployment import TEMPORAL_FILE, Deployment, deployed, restore_state, temporal_on
@@ -32,7 +32,7 @@ async def travel(folder: Path) -> AsyncGenerator[Deployment]:
         yield travel
 
 
-def verified(folder: Path) -> Verification:
+def verified(folder: Path) -> VerificationReport:
     heads = read_heads(folder / HEADS_FILE)
     with read_log(folder / LOG_FILE) as log:
         return verify(log, read_keyring(folder / KEYRING_FILE), heads)

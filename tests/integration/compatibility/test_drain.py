@@ -12,7 +12,7 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.worker import Worker
 
 from countermand import CountermandError, CountermandPlugin, Toolset
-from countermand.saga.history.requests import SAGA_FORMAT
+from countermand.saga.history.temporal_queries import SAGA_FORMAT
 from countermand.testing import until
 from tests.integration.compatibility.deployment import (
     NAMESPACE,

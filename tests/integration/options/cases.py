@@ -10,10 +10,10 @@ from functools import partial
 from itertools import pairwise
 
 from countermand import Limit, Limits, Policy, Principal, Settings, Toolset
-from countermand.saga.model.options import ListedEffect
-from countermand.saga.model.usage import Budget, ModelBudgets
+from countermand.saga.model.model_budgets import Budget, ModelBudgets
+from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.records.lines import SagaLine
+from countermand.saga.records.search import SagaListItem
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.reconcile import reconcile
 from countermand.testing.servers import until
@@ -123,12 +123,12 @@ async def is_found_missing(trial: Trial) -> bool:
     return any(finding.saga_id == trial.report.id for finding in (await reconcile(client)).findings)
 
 
-def is_listed(matches: Callable[[SagaLine], bool]) -> Callable[[Trial], Awaitable[bool]]:
+def is_listed(matches: Callable[[SagaListItem], bool]) -> Callable[[Trial], Awaitable[bool]]:
     async def shows(trial: Trial) -> bool:
         if trial.report is None:
             return False
         client = await trial.app.sagas.client()
-        lines = partial(records_of(client).lines_of, client, Principal(), [trial.report.id])
+        lines = partial(records_of(client).list_items_of, client, Principal(), [trial.report.id])
         await until(lines)
         return matches((await lines())[0])
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from langgraph.types import interrupt
 
-from countermand import Frozen, Money, StepContext, ToolRefused, ToolUnavailable
+from countermand import FrozenModel, Money, StepContext, ToolRefused, ToolUnavailable
 
 CODE = "voucher-4711"
 PRICE = Money(amount=100, currency="eur")
@@ -20,7 +20,7 @@ RATE_INTERVAL = 16
 _AT_ONCE = timedelta(milliseconds=10)
 
 
-class Receipt(Frozen):
+class Receipt(FrozenModel):
     code: str
     price: Money
     text: str

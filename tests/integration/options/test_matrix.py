@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from countermand import Countermand
-from countermand.agents.calls.options import NESTING
-from countermand.tools.decorator import EffectOptions
+from countermand.agents.langgraph.options import NESTING
+from countermand.tools.decorators import EffectOptions
 from tests.integration.options.cases import CASES
 from tests.integration.options.matrix import Case, with_controls, wrong_cells
 from tests.integration.options.tools import DECORATORS, GROUPS

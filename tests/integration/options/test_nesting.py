@@ -8,7 +8,7 @@ import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, CountermandError, Policy
-from countermand.saga.model.usage import Budget, ModelBudgets
+from countermand.saga.model.model_budgets import Budget, ModelBudgets
 from tests.support.own_graphs import GO, THREAD, Desk, chain, simulated_settings
 
 

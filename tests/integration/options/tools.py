@@ -12,7 +12,7 @@ from langchain_core.tools import StructuredTool, tool
 from countermand import (
     Cost,
     Execution,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Monitoring,
     StepContext,
@@ -39,7 +39,7 @@ _REQUIRED: dict[str, dict[str, object]] = {
 }
 
 
-class Order(Frozen):
+class Order(FrozenModel):
     account: str
     what: str
 

@@ -25,7 +25,7 @@ from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import (
     KEY_FILE,
     KEY_VARIABLE,
-    AesGcm,
+    AesGcmCipher,
     EncryptingCodec,
     EncryptionError,
     key_id_of,
@@ -33,13 +33,13 @@ from countermand.payloads.encryption import (
 )
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.history.steps import failure_message
+from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.ids import AUDIT
-from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -65,8 +65,8 @@ def test_a_key_is_read_from_the_environment_or_else_from_the_state_folder(tmp_pa
 
     assert stored is not None
     assert given is not None
-    assert AesGcm([OLD]).decrypt(stored.encrypt(b"x")) == b"x"
-    assert AesGcm([NEW]).decrypt(given.encrypt(b"x")) == b"x"
+    assert AesGcmCipher([OLD]).decrypt(stored.encrypt(b"x")) == b"x"
+    assert AesGcmCipher([NEW]).decrypt(given.encrypt(b"x")) == b"x"
 
 
 @pytest.mark.parametrize("key", ["too short", written(b"x" * 16), "é" * 44])
@@ -77,7 +77,7 @@ def test_an_invalid_key_is_rejected_without_repeating_it(tmp_path: Path, key: st
 
 
 def test_after_a_key_rotation_the_newest_key_encrypts_and_all_decrypt() -> None:
-    before, after = AesGcm([OLD]), AesGcm([NEW, OLD])
+    before, after = AesGcmCipher([OLD]), AesGcmCipher([NEW, OLD])
 
     assert after.decrypt(before.encrypt(b"x")) == b"x"
     with pytest.raises(EncryptionError, match=f"add that key to {KEY_VARIABLE}"):
@@ -86,27 +86,29 @@ def test_after_a_key_rotation_the_newest_key_encrypts_and_all_decrypt() -> None:
 
 async def test_a_payload_names_its_key_and_an_error_names_the_missing_one() -> None:
     (plain,) = DataConverter.default.payload_converter.to_payloads(["x"])
-    new = AesGcm([NEW, OLD])
+    new = AesGcmCipher([NEW, OLD])
     (stored,) = await EncryptingCodec(new).encode([plain])
 
-    assert new.key_ids == (*AesGcm([NEW]).key_ids, *AesGcm([OLD]).key_ids)
+    assert new.key_ids == (*AesGcmCipher([NEW]).key_ids, *AesGcmCipher([OLD]).key_ids)
     assert key_id_of(stored) == new.key_ids[0]
     with pytest.raises(EncryptionError, match=new.key_ids[0]):
-        await EncryptingCodec(AesGcm([OLD])).decode([stored])
+        await EncryptingCodec(AesGcmCipher([OLD])).decode([stored])
 
 
 async def test_a_payload_from_before_key_ids_is_read() -> None:
     (plain,) = DataConverter.default.payload_converter.to_payloads(["x"])
-    stored = Payload(metadata={"encoding": b"binary/encrypted"}, data=AesGcm([OLD]).encrypt(plain.SerializeToString()))
+    stored = Payload(
+        metadata={"encoding": b"binary/encrypted"}, data=AesGcmCipher([OLD]).encrypt(plain.SerializeToString())
+    )
 
-    assert await EncryptingCodec(AesGcm([NEW, OLD])).decode([stored]) == [plain]
+    assert await EncryptingCodec(AesGcmCipher([NEW, OLD])).decode([stored]) == [plain]
 
 
 def test_modified_ciphertext_is_rejected() -> None:
-    stored = bytearray(AesGcm([OLD]).encrypt(b"pay 100"))
+    stored = bytearray(AesGcmCipher([OLD]).encrypt(b"pay 100"))
     stored[-1] ^= 1
     with pytest.raises(EncryptionError):
-        AesGcm([OLD]).decrypt(bytes(stored))
+        AesGcmCipher([OLD]).decrypt(bytes(stored))
 
 
 @pytest.fixture
@@ -118,7 +120,7 @@ async def without_key(temporal_local: Client) -> Client:
 @pytest.fixture
 async def encrypted(without_key: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """A worker and a client with a payload key."""
-    plugin = CountermandPlugin(SHARED, cipher=AesGcm([OLD]))
+    plugin = CountermandPlugin(SHARED, cipher=AesGcmCipher([OLD]))
     client = await Client.connect(
         without_key.service_client.config.target_host, namespace=without_key.namespace, plugins=[plugin]
     )
@@ -153,14 +155,14 @@ async def test_a_failed_saga_can_be_read_and_replayed_only_with_the_key(
 
 async def test_unencrypted_payloads_are_read_only_during_a_migration(temporal_local: Client) -> None:
     payloads = temporal_local.data_converter.payload_converter.to_payloads(["x"])
-    assert await EncryptingCodec(AesGcm([OLD]), accept_plain=True).decode(payloads) == payloads
+    assert await EncryptingCodec(AesGcmCipher([OLD]), accept_plain=True).decode(payloads) == payloads
     with pytest.raises(EncryptionError, match="COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"):
-        await EncryptingCodec(AesGcm([OLD])).decode(payloads)
+        await EncryptingCodec(AesGcmCipher([OLD])).decode(payloads)
 
 
 async def test_the_servers_own_note_about_a_cancelled_activity_is_read_but_is_no_signal() -> None:
     note = Payload(metadata={"encoding": b"json/plain"}, data=b'"ACTIVITY_ID_NOT_STARTED"')
-    codec = EncryptingCodec(AesGcm([os.urandom(32)]))
+    codec = EncryptingCodec(AesGcmCipher([os.urandom(32)]))
     in_workflow = codec.with_context(WorkflowSerializationContext(namespace="n", workflow_id="w"))
 
     assert await codec.decode([note]) == [note]
@@ -170,14 +172,14 @@ async def test_the_servers_own_note_about_a_cancelled_activity_is_read_but_is_no
 async def test_an_outage_of_the_database_is_reported_as_that(without_key: Client, tmp_path: Path) -> None:
     create_development_key(tmp_path)
     with closing(AuditLog.in_folder(tmp_path)) as log:
-        plugin = CountermandPlugin(SHARED, cipher=AesGcm([OLD]), audit=log)
+        plugin = CountermandPlugin(SHARED, cipher=AesGcmCipher([OLD]), audit=log)
         host = without_key.service_client.config.target_host
         client = await Client.connect(host, namespace=without_key.namespace, plugins=[plugin])
         log.engine.dispose()
         (tmp_path / LOG_FILE).unlink()
         (tmp_path / LOG_FILE).mkdir()
-        entries = SagaEntries(saga_id="a", entries=tuple(order("a"))).model_dump(mode="json")
-        append = Retry(activity=APPEND, args=(entries, None))
+        entries = SagaAuditEntries(saga_id="a", entries=tuple(order("a"))).model_dump(mode="json")
+        append = RetryActivityInput(activity=APPEND, args=(entries, None))
 
         async def last_failure() -> str:
             attempts = (await handle.describe()).raw_description.pending_activities
@@ -191,8 +193,8 @@ async def test_an_outage_of_the_database_is_reported_as_that(without_key: Client
             await handle.terminate()
 
 
-@pytest.mark.parametrize("cipher", [None, AesGcm([NEW])])
-def test_a_failure_converter_of_the_user_is_refused(cipher: AesGcm | None) -> None:
+@pytest.mark.parametrize("cipher", [None, AesGcmCipher([NEW])])
+def test_a_failure_converter_of_the_user_is_refused(cipher: AesGcmCipher | None) -> None:
     class OwnFailures(DefaultFailureConverter):
         """It would store a failure's text as it is."""
 

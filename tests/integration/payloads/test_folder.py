@@ -13,12 +13,12 @@ from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
 from countermand.payloads.converter import PayloadMissing, storage_in
-from countermand.payloads.encryption import AesGcm
+from countermand.payloads.encryption import AesGcmCipher
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from tests.support.histories.files import export_histories
@@ -40,7 +40,7 @@ async def client(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Clien
         own.service_client.config.target_host,
         namespace=own.namespace,
         data_converter=DataConverter(external_storage=storage_in(tmp_path)),
-        plugins=[CountermandPlugin(SHARED, cipher=AesGcm([os.urandom(32)]))],
+        plugins=[CountermandPlugin(SHARED, cipher=AesGcmCipher([os.urandom(32)]))],
     )
     async with Worker(client, task_queue="huge", workflows=[BulkSaga]):
         yield client

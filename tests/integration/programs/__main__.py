@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 import cyclopts
 
 from countermand import Countermand
-from countermand.saga.driven.messages import Rollback
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.workflows.messages import RollbackMode
 from countermand.testing import isolated
 from tests.integration.programs.generate import generate
 from tests.integration.programs.judge import VIOLATIONS, Outcome, PlainOutcome, judge, judge_plain
@@ -27,7 +27,7 @@ app = cyclopts.App()
 _WRONG = {*VIOLATIONS, Outcome.NEEDLESS_ROLLBACK}
 
 
-class Result(Frozen):
+class Result(FrozenModel):
     """How one seed has ended, with Countermand and without."""
 
     seed: int
@@ -62,7 +62,7 @@ def run(
     served: bool = False,
     real: bool = False,
     plain: bool = False,
-    rollback: Rollback = "on_refusal",
+    rollback: RollbackMode = "on_refusal",
 ) -> int:
     """Run the seeds from FIRST to before END. The summary covers all results in the file KEEP.
 
@@ -103,7 +103,7 @@ def run(
 
 @app.command
 def show(
-    *seeds: int, served: bool = False, real: bool = False, whole: bool = False, rollback: Rollback = "on_refusal"
+    *seeds: int, served: bool = False, real: bool = False, whole: bool = False, rollback: RollbackMode = "on_refusal"
 ) -> None:
     """Print the case of each seed and what happens in it. A case that ends wrongly is shrunk first.
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum, auto
 from typing import Literal
 
-from countermand.saga.driven.messages import Rollback
+from countermand.saga.workflows.messages import RollbackMode
 
 
 class Kind(StrEnum):
@@ -213,7 +213,7 @@ class User:
         at_pause: What happens at the first pause: the run is resumed without an answer, or with an input that LangGraph
             rejects; its state is updated; or a release renames a node.
         second_reviewer: What another person answers to the same interrupts, while the user's answer is acted on.
-        cancels_by: With ``Task.cancel()``, or with a cancel scope as Starlette does.
+        cancels_by: With ``TaskContext.cancel()``, or with a cancel scope as Starlette does.
         has_key: Each request has an idempotency key, and is delivered twice.
         keeps_open: The saga stays open for a second message, which commits it.
         sequel: What follows a commit: a second message, a run from an older checkpoint, or an edit of the message.
@@ -232,7 +232,7 @@ class User:
     keeps_open: bool = False
     sequel: Literal["nothing", "message", "replay", "edit"] = "nothing"
     on_fork: Literal["tell", "undo"] = "tell"
-    rollback: Rollback = "on_refusal"
+    rollback: RollbackMode = "on_refusal"
     approvals: Literal["structured", "text"] = "structured"
     choice: int = 0
 

@@ -1,6 +1,6 @@
 """Draws a case from a seed.
 
-Each seed uses only some of the features, so that small programs combine those in many ways. See "Swarm Testing" by
+Each seed uses only some of the features, so that small programs combine those in many ways. See "Batch Testing" by
 Groce and others (2012).
 """
 
@@ -10,7 +10,7 @@ from itertools import count
 from random import Random
 from typing import TypeVar, cast
 
-from countermand.saga.driven.messages import Rollback
+from countermand.saga.workflows.messages import RollbackMode
 from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ _BODIES: Mapping[Kind, tuple[int, int, Mapping[Kind, int]]] = {
 _TOOLS: Mapping[Tool, int] = {"book": 5, "hold": 4, "pay": 2, "mail": 2, "notify": 2}
 
 
-def generate(seed: int, *, is_served: bool = False, rollback: Rollback = "on_refusal") -> Case:
+def generate(seed: int, *, is_served: bool = False, rollback: RollbackMode = "on_refusal") -> Case:
     """The case of a seed."""
     draw = Random(seed)  # noqa: S311 - not a secret
     is_async = draw.random() < 0.5

@@ -25,7 +25,7 @@ from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPoli
 from typing_extensions import override
 
 from countermand.agents import SharedState, handoff, next_agent
-from countermand.agents.graphs.builtin_tools import commit_transaction
+from countermand.agents.langgraph.builtin_tools import commit_transaction
 from countermand.testing import OfflineModel
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
 from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from countermand import Countermand
-from countermand.saga.driven.messages import Rollback
+from countermand.saga.workflows.messages import RollbackMode
 from tests.integration.programs.case import Case, Kind, Trouble
 from tests.integration.programs.generate import GATE_SEEDS, generate
 from tests.integration.programs.judge import VIOLATIONS, Outcome, Verdict, judge
@@ -20,10 +20,12 @@ QUICK_PARTS = 2
 """``make test`` runs these, and ``make programs`` runs all in parallel."""
 
 _MISNUMBERED = "resumed, retried and resumed again"
-"""The one needless rollback that is frequent. ``agents/calls/children.py`` says why it remains."""
+"""The one needless rollback that is frequent. ``agents/langgraph/tracking/child_tasks.py`` says why it remains."""
 
 
-def checked(seed: int, sagas: Countermand, *, is_served: bool = False, rollback: Rollback = "on_refusal") -> Verdict:
+def checked(
+    seed: int, sagas: Countermand, *, is_served: bool = False, rollback: RollbackMode = "on_refusal"
+) -> Verdict:
     """Run a seed, and fail with its smallest case if it ends wrongly."""
     case = generate(seed, is_served=is_served, rollback=rollback)
     verdict = judge(case, sagas)
@@ -67,7 +69,7 @@ def test_so_is_each_report_of_a_served_graph_which_ends_as_it_does_in_process(
 
 
 @pytest.mark.parametrize("rollback", ["on_error", "on_request"])
-def test_so_is_each_report_with_another_rollback(simulated: Countermand, rollback: Rollback, full: bool) -> None:
+def test_so_is_each_report_with_another_rollback(simulated: Countermand, rollback: RollbackMode, full: bool) -> None:
     for seed in range(2_000 if full else 40):
         checked(seed, simulated, rollback=rollback, is_served=seed % 10 == 0)
 

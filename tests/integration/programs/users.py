@@ -29,10 +29,10 @@ from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand import AnswerConflict, Countermand, IncompatibleRelease, SagaReport
-from countermand.agents.calls.approvals import is_approval, is_in_words
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.session_state import Say, TurnTicket
-from countermand.agents.chat.turn import RUN_GRAPH
+from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
+from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
+from countermand.agents.langgraph.approvals import is_approval, is_text_approval
 from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval
@@ -433,7 +433,7 @@ class InProcessUser:
         if self._case.user.approvals != "text" or self._process.saver is None:
             return
         listed = self._process.graph.get_state(self._thread).interrupts
-        in_words = {question.id for question in (*questions, *listed) if is_in_words(question)}
+        in_words = {question.id for question in (*questions, *listed) if is_text_approval(question)}
         assert len(in_words) <= 1, f"the thread lists {listed}, and the run asks {questions}"
 
     def _resumption(self, questions: Sequence[Interrupt]) -> object:
@@ -558,14 +558,14 @@ class ChatUser:
         self._worker.buried.set()
 
     async def _send(self, request: Request) -> Ending:
-        chat = Chat(
+        chat = ChatClient(
             client=await self._sagas.client(),
             task_queue=self._sagas.task_queue,
             session=self._session,
             graph=self._served,
             options=options_of(self._sagas.settings),
         )
-        ticket = await chat.say(Say(text=request.message or ""), request.key)
+        ticket = await chat.say(SendMessageRequest(text=request.message or ""), request.key)
         result = asyncio.create_task(chat.result(ticket))
         deadline = time.monotonic() + _HANGS_AFTER
         while not (await asyncio.wait([result], timeout=10 * _LOOK_EVERY))[0]:
@@ -579,7 +579,7 @@ class ChatUser:
             return Ending(None, turn.saga)
         return Ending(None, turn.saga, receipts_in({**turn.thread.values, "messages": turn.messages}))
 
-    async def _attend(self, chat: Chat, ticket: TurnTicket) -> None:
+    async def _attend(self, chat: ChatClient, ticket: AcceptedTurn) -> None:
         if self._wants_cancel.is_set():
             self._wants_cancel.clear()
             await chat.cancel(ticket, "the user has left")
@@ -596,7 +596,7 @@ class ChatUser:
                 await decide_approval(chat.client, approval.id, granted=True, by="ada", reason=answer)
 
 
-async def _lose_run(chat: Chat, saga_id: str) -> None:
+async def _lose_run(chat: ChatClient, saga_id: str) -> None:
     saga = await chat.client.get_workflow_handle(saga_id).describe()
     for pending in saga.raw_description.pending_activities:
         if pending.activity_type.name == RUN_GRAPH:

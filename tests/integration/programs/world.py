@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langgraph.types import interrupt
 
-from countermand import Guarantees, StepContext, ToolRefused, Undone, compensable, irreversible
+from countermand import Guarantees, StepContext, ToolRefused, UndoResult, compensable, irreversible
 from tests.integration.programs.case import PROVIDER, Fault, Tool, Trouble
 
 NODE_TIMEOUT = 0.6
@@ -144,14 +144,14 @@ class World:
         with self._lock:
             return self._ledger.get(self._labels.get(label, ""))
 
-    def undo(self, key_or_receipt: str) -> Undone:
+    def undo(self, key_or_receipt: str) -> UndoResult:
         """Remove an effect. Its key is refused from now on."""
         with self._lock:
             key = next((key for key, receipt in self._ledger.items() if receipt == key_or_receipt), key_or_receipt)
             self._cancelled.add(key)
             receipt = self._ledger.pop(key, None)
         self.trace.append(f"    provider: undo {receipt}")
-        return Undone(effective=receipt is not None)
+        return UndoResult(effective=receipt is not None)
 
 
 def _call(
@@ -179,7 +179,7 @@ def _world_of(account: str, step: StepContext | None) -> World:
     return world
 
 
-def _cancel(account: str, call_key: str) -> Undone:
+def _cancel(account: str, call_key: str) -> UndoResult:
     return World.by_account[account].undo(call_key)
 
 

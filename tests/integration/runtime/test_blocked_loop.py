@@ -6,8 +6,8 @@ import threading
 import pytest
 from temporalio.client import Client
 
-from countermand import Frozen, Guarantees, PlannedStep, SagaState, StepContext, Undone, compensable
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand import FrozenModel, Guarantees, PlannedStep, SagaState, StepContext, UndoResult, compensable
+from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
@@ -17,11 +17,11 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
 ) -> None:
     waiting, unblocked, attempts = asyncio.Event(), asyncio.Event(), list[int]()
 
-    async def undo(_call: StepContext, _args: Frozen, _result: Frozen | None) -> Undone:
-        return Undone(effective=True)
+    async def undo(_call: StepContext, _args: FrozenModel, _result: FrozenModel | None) -> UndoResult:
+        return UndoResult(effective=True)
 
     @compensable(undo=undo, guarantees=Guarantees(idempotent=True))
-    async def healthy(call: StepContext, args: Frozen) -> Frozen:
+    async def healthy(call: StepContext, args: FrozenModel) -> FrozenModel:
         """Wait for the other tool."""
         attempts.append(call.attempt)
         waiting.set()
@@ -29,7 +29,7 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
         return args
 
     @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
-    async def legacy_sdk(call: StepContext, args: Frozen) -> Frozen:
+    async def legacy_sdk(call: StepContext, args: FrozenModel) -> FrozenModel:
         """Call a blocking library."""
         attempts.append(call.attempt)
         await waiting.wait()

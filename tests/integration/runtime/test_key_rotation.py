@@ -10,8 +10,8 @@ from temporalio.client import Client
 
 from countermand import Countermand, Execution
 from countermand.payloads.encryption import KEY_FILE, EncryptionError, new_key
-from countermand.runtime.audit_log import log_location
-from countermand.runtime.key_rotation import read_key_use, rekey
+from countermand.runtime.databases import log_location
+from countermand.runtime.key_rotation import read_key_usage, rekey
 from countermand.saga.model.errors import AuditError
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
@@ -48,13 +48,13 @@ async def test_locks_and_conversations_go_on_without_the_old_key(settings: Setti
         rekeyed = await rekey(client, settings, lambda _: None)
 
         async def all_have_new_histories() -> bool:
-            return (await read_key_use(client, settings)).running == ()
+            return (await read_key_usage(client, settings)).running == ()
 
         await until(all_have_new_histories)
         with closing(sqlite3.connect(log_location(settings))) as database, database:
             database.execute("UPDATE payload_key_rotations SET since = (SELECT line FROM saga_closings)")
         with pytest.raises(AuditError, match="copied from another place"):
-            await read_key_use(client, settings)
+            await read_key_usage(client, settings)
     async with with_keys(settings, NEW) as sagas:
         ending = await order(sagas, "hotel")
 

@@ -16,7 +16,7 @@ from typing_extensions import override
 from countermand import SagaReport, SagaState
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import workflow_saga
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.recovery.namespace import register_search_attributes
 from order_desk.inventory import QuoteOrder, quote_order, reserve_stock
 from order_desk.payments import authorize_payment
@@ -100,7 +100,7 @@ async def test_a_workflow_that_does_not_catch_the_rollback_fails_with_the_sagas_
     assert isinstance(caught.value.cause, ApplicationError)
     assert caught.value.cause.type == "SagaRolledBack"
     report = SagaReport.model_validate(caught.value.cause.details[0])
-    assert (report.state, report.steps[1].compensation) == (SagaState.COMPENSATED, Compensation.DONE)
+    assert (report.state, report.steps[1].compensation) == (SagaState.COMPENSATED, CompensationStatus.DONE)
     assert await world.active_effects() == []
 
 

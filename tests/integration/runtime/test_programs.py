@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.endpoints import EmbeddedError
-from countermand.runtime.embedded.programs import Program, find_temporal, find_valkey
+from countermand.runtime.embedded.endpoints import EmbeddedServerError
+from countermand.runtime.embedded.programs import ServerBinary, find_temporal, find_valkey
 from countermand.settings import Settings
 
 
@@ -26,8 +26,8 @@ def test_programs_on_the_path_come_first_and_are_judged_by_the_servers_version(t
     temporal = write_program(tmp_path / "temporal", "temporal version 0.0.0-DEV (Server 1.31.0, UI 2.49.1)")
     redis = write_program(tmp_path / "redis-server", "Redis server v=7.0.15 sha=00000000:0")
 
-    assert find_temporal() == Program(path=temporal, version=(1, 31), origin="PATH")
-    assert find_valkey() == Program(path=redis, version=(7, 0), origin="PATH")
+    assert find_temporal() == ServerBinary(path=temporal, version=(1, 31), origin="PATH")
+    assert find_valkey() == ServerBinary(path=redis, version=(7, 0), origin="PATH")
 
 
 @pytest.mark.parametrize("output", ["temporal version 1.1.0 (Server 1.25.0)", "usage"])
@@ -39,8 +39,10 @@ def test_an_unsuitable_program_is_passed_over(tmp_path: Path, output: str) -> No
 
 def test_the_state_of_a_newer_server_is_never_opened(tmp_path: Path) -> None:
     program = write_program(tmp_path / "temporal", "temporal version 9.0.0 (Server 9.1.0)")
-    assert servers.temporal(Settings(), servers.Ports(), tmp_path).command[0] == str(program)
+    assert servers.temporal(Settings(), servers.ServerPorts(), tmp_path).command[0] == str(program)
     write_program(program, "temporal version 1.6.0 (Server 1.31.0)")
 
-    with pytest.raises(EmbeddedError, match=r"9\.1 or newer is required to open the state in .*temporal has 1\.31"):
-        servers.temporal(Settings(), servers.Ports(), tmp_path)
+    with pytest.raises(
+        EmbeddedServerError, match=r"9\.1 or newer is required to open the state in .*temporal has 1\.31"
+    ):
+        servers.temporal(Settings(), servers.ServerPorts(), tmp_path)

@@ -4,12 +4,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand import CountermandPlugin, Frozen, PlannedStep, StepContext, Toolset, irreversible
+from countermand import CountermandPlugin, FrozenModel, PlannedStep, StepContext, Toolset, irreversible
 from countermand.runtime.worker import build_worker
-from countermand.saga.audit.entries import RevokeEntry, SagaEntries
+from countermand.saga.audit.entries import RevokeEntry, SagaAuditEntries
+from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.retries import APPEND, Retry
-from countermand.saga.recovery.retrying import RetryActivity
+from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.stuck import StuckCause, read_backlog, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.servers import until
@@ -17,13 +17,13 @@ from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.servers.webhooks import webhook
 
-ENTRIES = SagaEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))
+ENTRIES = SagaAuditEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))
 """The workers of these tests have no log, so every append fails."""
-APPENDING = Retry(activity=APPEND, args=(ENTRIES, None))
+APPENDING = RetryActivityInput(activity=APPEND, args=(ENTRIES, None))
 
 
 @irreversible()
-async def wire_money(_call: StepContext, args: Frozen) -> Frozen:
+async def wire_money(_call: StepContext, args: FrozenModel) -> FrozenModel:
     """Wire money."""
     return args
 

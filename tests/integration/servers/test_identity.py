@@ -13,19 +13,19 @@ from joserfc.jwk import ECKey, KeySet, OctKey
 from starlette.responses import JSONResponse
 
 from countermand.cli.commands.cluster import token
-from countermand.cli.options.listening import listen, load_access_control, serve_app, url_of
-from countermand.saga.model.accounts import issuer_mark
+from countermand.cli.options.http_server import listen, load_access_control, serve_app, url_of
 from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.user_accounts import issuer_suffix
 from countermand.servers.access.control import AccessControl
-from countermand.servers.access.oidc import ProviderUnavailable
+from countermand.servers.access.oidc import IdentityProviderUnavailable
 from countermand.servers.access.users import (
-    Denied,
+    AuthenticatedUser,
     NotFound,
     NotSignedIn,
     Permission,
-    Role,
-    User,
-    UsersInvalid,
+    RequestDenied,
+    UserRole,
+    UsersFileInvalid,
     account_of,
     load_users,
 )
@@ -60,7 +60,7 @@ def issued(issuer: str, changes: JsonObject, key: ECKey | OctKey = KEY, kid: str
 async def test_user_role_and_tenant_come_from_claims(access: AccessControl, issuer: str) -> None:
     user = await access.identify(issued(issuer, {}))
 
-    assert (user.name, user.role, user.tenant) == (f"ada{issuer_mark(issuer)}", Role.APPROVER, "acme")
+    assert (user.name, user.role, user.tenant) == (f"ada{issuer_suffix(issuer)}", UserRole.APPROVER, "acme")
 
 
 @pytest.mark.parametrize("name", ["ada", "a" * 64])
@@ -100,7 +100,7 @@ async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(access
     ],
 )
 async def test_wrong_claims_are_refused(access: AccessControl, issuer: str, changes: JsonObject, status: int) -> None:
-    with pytest.raises(Denied) as refusal:
+    with pytest.raises(RequestDenied) as refusal:
         await access.identify(issued(issuer, changes))
 
     assert refusal.value.status == status
@@ -124,18 +124,18 @@ async def test_what_the_provider_has_not_signed_is_refused(access: AccessControl
 
 async def test_without_its_provider_no_token_passes() -> None:
     gone = "http://127.0.0.1:1"
-    with pytest.raises(ProviderUnavailable):
+    with pytest.raises(IdentityProviderUnavailable):
         await load_access_control(Settings(oidc_issuer=gone), None, {}).identify(issued(gone, {}))
 
 
 async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    token("007", role=Role.VIEWER, tenant="no", json_output=True)
+    token("007", role=UserRole.VIEWER, tenant="no", json_output=True)
     made, file = json.loads(capsys.readouterr().out), tmp_path / "users.yaml"
     file.write_text(made["line"])
     access = load_access_control(Settings(), file, {})
 
     assert made["token"] not in made["line"]
-    assert await access.identify(made["token"]) == User(name="007", tenant="no", role=Role.VIEWER)
+    assert await access.identify(made["token"]) == AuthenticatedUser(name="007", tenant="no", role=UserRole.VIEWER)
     with pytest.raises(NotSignedIn):
         await access.identify(next(iter(access.users)))
 
@@ -156,6 +156,6 @@ def test_an_invalid_file_of_users_is_rejected_without_its_tokens(tmp_path: Path,
     path = tmp_path / "users.yaml"
     path.write_text(text, "utf-8")
 
-    with pytest.raises(UsersInvalid, match=problem) as caught:
+    with pytest.raises(UsersFileInvalid, match=problem) as caught:
         load_users(path)
     assert "a-secret" not in str(caught.value)

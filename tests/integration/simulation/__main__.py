@@ -14,12 +14,12 @@ from pathlib import Path
 
 import cyclopts
 
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from tests.integration.simulation.run import left_to_a_person, simulate
 from tests.integration.simulation.tools import kind_of
 
 
-class Result(Frozen):
+class Result(FrozenModel):
     """One seed: the kinds of providers that its saga called, and those that needed a person."""
 
     seed: int

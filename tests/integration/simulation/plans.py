@@ -4,7 +4,7 @@ from collections.abc import Callable
 from random import Random
 
 from countermand import Plan, PlannedStep
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from tests.integration.simulation.tools import NOTIFY, OUTBOX, PAGE, REVERSIBLE, TEXT, TOOLS
 
 Filter = Callable[[ToolSpec], bool]

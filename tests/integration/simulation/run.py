@@ -19,9 +19,9 @@ from typing_extensions import override
 
 from countermand import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.execution.residuals import ResidualsReport
+from countermand.saga.execution.residuals_workflow import ResidualsReport
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.reports import Compensation, Residual, ResidualStatus, SagaState
+from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.faults import TRANSIENT, Faults
@@ -59,7 +59,7 @@ class _FindsNothing(OutboundInterceptor):
 def left_to_a_person(report: SagaReport) -> list[str]:
     """The tools of the steps because of which a saga needs attention."""
     undecided = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
-    failed = {step.no for step in report.steps if step.compensation is Compensation.FAILED}
+    failed = {step.no for step in report.steps if step.compensation is CompensationStatus.FAILED}
     return [left.tool for left in report.residuals if left.status in undecided or left.step_no in failed]
 
 

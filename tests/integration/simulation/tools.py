@@ -8,18 +8,18 @@ from functools import partial
 from pydantic import BaseModel, JsonValue
 from typing_extensions import override
 
-from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand.saga.model.default_timeouts import LATE_WINDOW
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
-from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.pending import Pending, StillPending
-from countermand.saga.model.retries import LATE_WINDOW
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_options import Execution, Guarantees
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen
+from countermand.saga.model.types import EffectKind, FrozenModel
 from countermand.tools import ProbeAnswer
-from countermand.tools.objects import Access
-from countermand.tools.restoring import with_restore
-from countermand.tools.results import Results
+from countermand.tools.restorable.objects import ObjectAccessors
+from countermand.tools.restorable.updates import with_restore
+from countermand.tools.results import ResultSerializer
 from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0
@@ -28,13 +28,13 @@ CLIENT_TIMEOUT = 5.0
 REFUSES_UNDOS = "sim_ship"
 
 
-class Given(Frozen):
+class Given(FrozenModel):
     """The arguments of every tool; ``source`` is the result of an earlier step."""
 
     source: str = ""
 
 
-class Made(Frozen):
+class Made(FrozenModel):
     """The effect of a call."""
 
     id: str
@@ -42,7 +42,7 @@ class Made(Frozen):
 
 def _tool(
     name: str,
-    effect: Effect = Effect.COMPENSABLE,
+    effect: EffectKind = EffectKind.COMPENSABLE,
     *,
     slow: bool = False,
     keyed: bool = True,
@@ -57,7 +57,7 @@ def _tool(
     """
     timeout = timedelta(seconds=20 if slow else 10)
     # A late call can't be rejected there, so it must arrive before its attempt has timed out for certain.
-    latest = timeout.total_seconds() if not fenced or effect is Effect.IRREVERSIBLE else 60.0
+    latest = timeout.total_seconds() if not fenced or effect is EffectKind.IRREVERSIBLE else 60.0
     latest_call = LATE_WINDOW.total_seconds() - STALE_FOR if gateway else latest
 
     async def forward(call: StepContext, _args: Given) -> Made:
@@ -76,7 +76,7 @@ def _tool(
             raise PartlyDone("the rest is out of stock", result=None if keyed else made)
         return made
 
-    async def undo(call: StepContext, _args: Given, _result: Made | None) -> Undone:
+    async def undo(call: StepContext, _args: Given, _result: Made | None) -> UndoResult:
         provider = providers.get()
 
         def work() -> bool:
@@ -86,17 +86,19 @@ def _tool(
             return provider.undo(call.step_key, keyed=keyed, tombstone=fenced)
 
         sent = partial(provider.once, call.key, work) if remembered else work
-        return Undone(effective=await provider.request(call.key, sent, latest=latest, refusable=name == REFUSES_UNDOS))
+        return UndoResult(
+            effective=await provider.request(call.key, sent, latest=latest, refusable=name == REFUSES_UNDOS)
+        )
 
-    async def probe(call: StepContext, _args: Given) -> Probed[Made]:
+    async def probe(call: StepContext, _args: Given) -> ProbeResult[Made]:
         provider = providers.get()
         found = await provider.request(call.key, lambda: provider.search(call.step_key), latest=latest, refusable=False)
-        return Probed(ProbeAnswer.NOT_LANDED) if found is None else Probed(ProbeAnswer.LANDED, Made(id=found))
+        return ProbeResult(ProbeAnswer.NOT_LANDED) if found is None else ProbeResult(ProbeAnswer.LANDED, Made(id=found))
 
     async def look(_call: StepContext, _args: Given) -> Made:
         return Made(id=await providers.get().request("", lambda: "found", latest=latest))
 
-    reads, undoable = effect is Effect.READ, effect is Effect.COMPENSABLE
+    reads, undoable = effect is EffectKind.READ, effect is EffectKind.COMPENSABLE
     return ToolSpec(
         name=name,
         description=name,
@@ -135,7 +137,7 @@ def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # n
             raise ToolRefused("it was undone before")
         raise _pending("call", 60)
 
-    async def probe(call: StepContext, _args: Given) -> Probed[Made]:
+    async def probe(call: StepContext, _args: Given) -> ProbeResult[Made]:
         provider, key = providers.get(), call.step_key
         job, made = await provider.request(
             key, lambda: (provider.jobs.get(key), provider.find(key)), latest=10, refusable=False
@@ -143,10 +145,10 @@ def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # n
         if job == "pending":
             raise _pending("call", 60)
         if made is None:
-            return Probed(ProbeAnswer.NOT_LANDED, failure="declined" if job == "failed" else "")
-        return Probed(ProbeAnswer.LANDED, Made(id=made))
+            return ProbeResult(ProbeAnswer.NOT_LANDED, failure="declined" if job == "failed" else "")
+        return ProbeResult(ProbeAnswer.LANDED, Made(id=made))
 
-    async def undo(call: StepContext, _args: Given, _result: Made | None) -> Undone:
+    async def undo(call: StepContext, _args: Given, _result: Made | None) -> UndoResult:
         provider, key = providers.get(), call.step_key
 
         def work() -> str:
@@ -161,12 +163,12 @@ def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # n
 
         if (job := await provider.request(call.key, work, latest=10, refusable=False)) == "pending":
             raise _pending("undo", 3600)
-        return Undone(effective=job == "finished")
+        return UndoResult(effective=job == "finished")
 
     return replace(tool, forward=forward, probe=probe, undo=undo if tool.undo else None)
 
 
-class _ResultsOfUpdates(Results):
+class _ResultsOfUpdates(ResultSerializer):
     @override
     def record_found(self, found: JsonValue) -> BaseModel:
         return Made(id="found")
@@ -196,7 +198,7 @@ def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     async def sets() -> dict[str, bool]:
         return {"changed": True}
 
-    return with_restore(tool, Access(read=read, write=write, sets=sets), _ResultsOfUpdates(Made))
+    return with_restore(tool, ObjectAccessors(read=read, write=write, sets=sets), _ResultsOfUpdates(Made))
 
 
 PENDING = (
@@ -205,8 +207,8 @@ PENDING = (
     _finishing_later(_tool("sim_transfer", keyed=False, fenced=False)),
 )
 OUTBOX = (
-    replace(_tool("sim_mail", Effect.IRREVERSIBLE), outbox=True),
-    replace(_finishing_later(_tool("sim_post", Effect.IRREVERSIBLE)), outbox=True),
+    replace(_tool("sim_mail", EffectKind.IRREVERSIBLE), outbox=True),
+    replace(_finishing_later(_tool("sim_post", EffectKind.IRREVERSIBLE)), outbox=True),
 )
 BEHIND_GATEWAYS = (
     _tool("sim_open_ticket", keyed=False, fenced=False, gateway=True),
@@ -224,14 +226,14 @@ REVERSIBLE = (
     _tool("sim_enrol", keyed=False, fenced=False),
     _tool("sim_write", keyed=False, probed=False, fenced=False),
     _restorable(_tool("sim_update", keyed=False, fenced=False)),
-    _tool("sim_look_up", Effect.READ),
-    _tool("sim_search", Effect.READ, slow=True),
+    _tool("sim_look_up", EffectKind.READ),
+    _tool("sim_search", EffectKind.READ, slow=True),
     *PENDING,
     *BEHIND_GATEWAYS,
 )
-NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
-PAGE = _tool("sim_page", Effect.IRREVERSIBLE, keyed=False, fenced=False, gateway=True)
-TEXT = _tool("sim_text", Effect.IRREVERSIBLE, keyed=False, fenced=False)
+NOTIFY = _tool("sim_notify", EffectKind.IRREVERSIBLE)
+PAGE = _tool("sim_page", EffectKind.IRREVERSIBLE, keyed=False, fenced=False, gateway=True)
+TEXT = _tool("sim_text", EffectKind.IRREVERSIBLE, keyed=False, fenced=False)
 TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY, PAGE, TEXT)
 
 

@@ -22,7 +22,7 @@ from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
 from countermand.saga import PlannedSaga
-from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.ids import RESIDUALS
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.tools import TOOLS

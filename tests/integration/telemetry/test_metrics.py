@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
-from countermand.cli.options.listening import listen
+from countermand.cli.options.http_server import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import SagaOptions

@@ -29,8 +29,8 @@ from countermand import (
     read_only,
     restorable,
 )
-from countermand.testing import CheckFailed, Fault, OfflineModel, ScriptedModel, check
-from countermand.testing.checking import CheckReport
+from countermand.testing import CheckFailed, InjectedFault, OfflineModel, ScriptedModel, check
+from countermand.testing.fault_check import CheckReport
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.tracker import Tracker
 
@@ -200,18 +200,18 @@ def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     return [booking(agency), mail, booking(agency, name="insure")]
 
 
-PLANTED: dict[Callable[..., list[BaseTool]], tuple[Fault, str]] = {
-    undo_does_nothing: (Fault.NONE, "book: repair undo= or write="),
-    undo_takes_the_newest_row: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
-    undo_restores_the_old_stock: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
-    undo_is_not_repeatable: (Fault.FAILING_UNDO, "book: its undo is not repeatable"),
-    key_is_not_sent: (Fault.REPEATED_REQUEST, "book: send the idempotency_key"),
-    writer_is_undeclared: (Fault.NONE, "no rollback undoes what they may change: insure"),
-    read_writes: (Fault.NONE, "something besides the steps has an effect"),
-    undo_needs_the_result: (Fault.LOST_ANSWER, "book: take an idempotency_key"),
-    provider_accepts_late_calls: (Fault.LATE_REQUEST, "book: a call can land after its undo"),
-    undo_reads_a_context_variable: (Fault.KILL, "undo_context="),
-    mail_is_sent_first: (Fault.REFUSAL, "mail: declare outbox=True"),
+PLANTED: dict[Callable[..., list[BaseTool]], tuple[InjectedFault, str]] = {
+    undo_does_nothing: (InjectedFault.NONE, "book: repair undo= or write="),
+    undo_takes_the_newest_row: (InjectedFault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
+    undo_restores_the_old_stock: (InjectedFault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
+    undo_is_not_repeatable: (InjectedFault.FAILING_UNDO, "book: its undo is not repeatable"),
+    key_is_not_sent: (InjectedFault.REPEATED_REQUEST, "book: send the idempotency_key"),
+    writer_is_undeclared: (InjectedFault.NONE, "no rollback undoes what they may change: insure"),
+    read_writes: (InjectedFault.NONE, "something besides the steps has an effect"),
+    undo_needs_the_result: (InjectedFault.LOST_ANSWER, "book: take an idempotency_key"),
+    provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "book: a call can land after its undo"),
+    undo_reads_a_context_variable: (InjectedFault.KILL, "undo_context="),
+    mail_is_sent_first: (InjectedFault.REFUSAL, "mail: declare outbox=True"),
 }
 each_agent = pytest.mark.parametrize("tools_of", PLANTED, ids=lambda tools_of: tools_of.__name__)
 
@@ -237,7 +237,7 @@ def report_of(agency: Agency, tools: list[BaseTool], **options: Any) -> CheckRep
 def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, fix) = Agency(), PLANTED[tools_of]
 
-    report = report_of(agency, tools_of(agency, repaired=False), faults=[*Fault] if full else [fault])
+    report = report_of(agency, tools_of(agency, repaired=False), faults=[*InjectedFault] if full else [fault])
 
     assert not report.passed
     assert fix in str(report)
@@ -249,7 +249,7 @@ def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full:
 def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
     agency, (fault, _) = Agency(), PLANTED[tools_of]
 
-    report = report_of(agency, tools_of(agency, repaired=True), faults=[*Fault] if full else [fault])
+    report = report_of(agency, tools_of(agency, repaired=True), faults=[*InjectedFault] if full else [fault])
 
     assert report.passed, str(report)
     assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
@@ -263,7 +263,7 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
         agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
 
     tools = [booking(agency, undo=cancel, guarantees=Guarantees(idempotent=True))]
-    report = report_of(agency, tools, faults=[Fault.LATE_REQUEST])
+    report = report_of(agency, tools, faults=[InjectedFault.LATE_REQUEST])
 
     assert report.passed, str(report)
     assert agency.rows == {}
@@ -276,7 +276,9 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
         items.append(item)
         agency.cancel(call_key)
 
-    report = report_of(agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[Fault.KILL])
+    report = report_of(
+        agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[InjectedFault.KILL]
+    )
 
     assert [(trial.step, trial.verified) for trial in report.trials] == [
         ("all", True),
@@ -302,7 +304,7 @@ def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
 def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
     agency = Agency()
 
-    report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[Fault.LOST_ANSWER])
+    report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[InjectedFault.LOST_ANSWER])
 
     assert report.trials[1].remains == ("step 1 is in doubt", "rows 42 is flight")
     assert agency.rows == {}
@@ -317,7 +319,7 @@ def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
         agency.seats -= 1
         return item
 
-    report = report_of(agency, [booking(agency), print_ticket], faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, [booking(agency), print_ticket], faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert report.passed, str(report)
     assert (agency.rows, agency.seats) == ({}, 95)
@@ -342,7 +344,7 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
     tools = [compensable(undo=move_back, guarantees=FENCED)(move)]
     tools += undo_restores_the_old_stock(agency, repaired=True) if takes_a_seat else []
 
-    report = report_of(agency, tools, faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, tools, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert report.passed, str(report)
     assert report.trials[-1].remains == ("an undo refuses to erase later changes",)
@@ -358,7 +360,7 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
             raise ToolRefused("several bookings match")
         agency.cancel(call_key)
 
-    report = report_of(agency, [booking(agency, undo=cancel)], faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, [booking(agency, undo=cancel)], faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert [bool(trial.fix) for trial in report.trials] == [False, True]
     assert "several bookings match" in report.trials[-1].fix
@@ -389,7 +391,7 @@ def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
             agency.rows[own] = "cancelling"
         raise ToolRefused("a later booking exists")
 
-    report = report_of(agency, [booking(agency, undo=cancel)], faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, [booking(agency, undo=cancel)], faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert [bool(trial.fix) for trial in report.trials] == [False, True]
     assert shown in str(report)
@@ -405,7 +407,7 @@ def test_an_old_count_is_found_in_any_shape(shape: str, repaired: bool) -> None:
         return f"{agency.seats} seats" if shape == "a text" else [{"seats": agency.seats}]
 
     tools = undo_restores_the_old_stock(agency, repaired=repaired)
-    report = report_of(agency, tools, state=state, faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, tools, state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert [bool(trial.fix) for trial in report.trials] == [False, not repaired]
 
@@ -417,7 +419,7 @@ def test_a_value_that_follows_from_all_bookings_belongs_to_no_customer() -> None
     def state() -> object:
         return {"rows": agency.rows, "double rooms": (len(agency.rows) + 1) // 2}
 
-    report = report_of(agency, [booking(agency)], state=state, faults=[Fault.OTHER_CUSTOMERS])
+    report = report_of(agency, [booking(agency)], state=state, faults=[InjectedFault.OTHER_CUSTOMERS])
 
     assert report.passed, str(report)
 
@@ -431,7 +433,7 @@ def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
             book.invoke({"item": "flight"})
 
     with pytest.raises(CheckFailed, match="no other process can undo it"):
-        check(sagas, order, state=agency.state, faults=[Fault.KILL])
+        check(sagas, order, state=agency.state, faults=[InjectedFault.KILL])
 
 
 @pytest.mark.nightly
@@ -452,13 +454,15 @@ def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> 
     book = booking(agency, approval="always")
     agent = Countermand(name="agency").wrap(create_agent(model, [book]))
 
-    report = check(agent, *model.said, state=agency.state, faults=[Fault.REFUSAL])
+    report = check(agent, *model.said, state=agency.state, faults=[InjectedFault.REFUSAL])
 
     assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
     assert agency.rows == {}
 
 
-def check_tracker(tracker: Tracker, declared: SagaTool, args: dict[str, Any], fault: Fault, **options: Any) -> str:
+def check_tracker(
+    tracker: Tracker, declared: SagaTool, args: dict[str, Any], fault: InjectedFault, **options: Any
+) -> str:
     """What ``check`` says about one call of a tracker's tool; empty if it passes."""
     sagas = Countermand(declared, name="tracker")
     agent = sagas.wrap(create_agent(ScriptedModel.calling(declared.name, args), [declared]))
@@ -480,7 +484,7 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
     def summarize(text: str) -> dict[str, Any]:
         return tracker.create(writer.invoke(text).text)
 
-    assert not check_tracker(tracker, summarize, {"text": "a long report"}, Fault.KILL)
+    assert not check_tracker(tracker, summarize, {"text": "a long report"}, InjectedFault.KILL)
 
 
 def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
@@ -495,7 +499,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
 
     args = {"number": 1, "name": "title", "text": "ours"}
 
-    assert "declare sets=" in check_tracker(tracker, set_field, args, Fault.LOST_ANSWER)
+    assert "declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_ANSWER)
 
 
 @pytest.mark.sampled(every=2)
@@ -507,7 +511,7 @@ def test_an_undo_that_deletes_a_persons_comment_is_found(*, reads: bool) -> None
         tracker.update(max(tracker.issues), {"comments": 1})
 
     said = check_tracker(
-        tracker, tracker.creating(reads=reads), {"title": "ours"}, Fault.EDITED_MEANWHILE, edit=comment
+        tracker, tracker.creating(reads=reads), {"title": "ours"}, InjectedFault.EDITED_MEANWHILE, edit=comment
     )
 
     assert not said if reads else "create: its undo erases a person's change" in said
@@ -520,7 +524,7 @@ def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> 
     tracker.checks_versions = checks_versions
     edit = tracker.editing(write=tracker.update, version="version")
 
-    said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, Fault.STALE_VERSION)
+    said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, InjectedFault.STALE_VERSION)
 
     assert not said if checks_versions else "edit: the provider takes a write with an old version" in said
 
@@ -551,7 +555,7 @@ WRONG_INVERSES: dict[str, Callable[[Tracker], tuple[SagaTool, dict[str, Any]]]] 
 def test_an_obvious_inverse_that_is_wrong_is_found(name: str) -> None:
     tracker = Tracker()
 
-    assert check_tracker(tracker, *WRONG_INVERSES[name](tracker), Fault.NONE)
+    assert check_tracker(tracker, *WRONG_INVERSES[name](tracker), InjectedFault.NONE)
 
 
 @pytest.mark.nightly
@@ -559,4 +563,6 @@ def test_a_restorable_tool_passes_every_fault() -> None:
     tracker = Tracker()
     edit = tracker.editing()
 
-    assert [check_tracker(tracker, edit, {"number": 1, "title": "ours"}, fault) for fault in Fault] == [""] * len(Fault)
+    assert [check_tracker(tracker, edit, {"number": 1, "title": "ours"}, fault) for fault in InjectedFault] == [
+        ""
+    ] * len(InjectedFault)

@@ -11,8 +11,8 @@ import pytest
 from langchain.agents import create_agent
 
 from countermand import Countermand, compensable
-from countermand.testing import CheckFailed, Fault, ScriptedModel, check
-from countermand.testing.checking import CheckReport
+from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
+from countermand.testing.fault_check import CheckReport
 
 Answers = tuple[Callable[[str], object], Callable[[ValueError], object]]
 """How a tool reports a booking, and how an invalid time."""
@@ -30,7 +30,7 @@ STYLES: dict[str, Answers] = {
 }
 
 
-def report_of(style: str, faults: list[Fault], tables: list[str] | None = None, **declared: Any) -> CheckReport:
+def report_of(style: str, faults: list[InjectedFault], tables: list[str] | None = None, **declared: Any) -> CheckReport:
     booked = [] if tables is None else tables
     on_success, on_error = STYLES[style]
 
@@ -62,9 +62,9 @@ def options_in(report: CheckReport) -> dict[str, Any]:
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("style", STYLES)
 def test_the_printed_lines_close_the_gap_and_match_no_other_error(style: str) -> None:
-    first = report_of(style, [Fault.INVALID_ARGUMENT])
+    first = report_of(style, [InjectedFault.INVALID_ARGUMENT])
     options = options_in(first)
-    second = report_of(style, [Fault.INVALID_ARGUMENT], **options)
+    second = report_of(style, [InjectedFault.INVALID_ARGUMENT], **options)
 
     assert not first.passed
     assert second.passed, str(second)
@@ -75,7 +75,7 @@ def test_the_printed_lines_close_the_gap_and_match_no_other_error(style: str) ->
 
 
 def test_refusals_that_match_any_error_are_pointed_out() -> None:
-    report = report_of("catch-all", [Fault.INVALID_ARGUMENT], refusals=[lambda result: "❌" in result])
+    report = report_of("catch-all", [InjectedFault.INVALID_ARGUMENT], refusals=[lambda result: "❌" in result])
 
     assert "Its refusals match any error" in str(report)
 

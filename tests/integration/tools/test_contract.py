@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from pydantic import BaseModel
 
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import StepContext
 from order_desk.client import providers_at
 from order_desk.cloud import create_load_balancer, provision_cluster

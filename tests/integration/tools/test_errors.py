@@ -1,4 +1,3 @@
-# ruff: noqa: ANN401 - the tables hold types and declarations of every kind
 """What the errors of real clients say about a call's effect, however the tool wraps them."""
 
 import json
@@ -23,9 +22,9 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolUnavailable,
 )
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.wording import as_one_line
-from countermand.tools.errors import ErrorRules
+from countermand.tools.raised_errors import ToolErrorClassifier
 from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider
 
 Call = Callable[[], object]
@@ -121,7 +120,7 @@ def throw(error: Exception, cause: Exception | None = None) -> None:
 
 def judge(error: Exception, **declared: Any) -> ToolError:
     defaults: dict[str, Any] = {"refusals": None, "guarantees": Guarantees()}
-    return ErrorRules(**defaults | declared).judge(error)
+    return ToolErrorClassifier(**defaults | declared).judge(error)
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -4,37 +4,37 @@ import pytest
 from pydantic import BaseModel
 
 from countermand import PlannedStep, SagaState, ToolRefused
-from countermand.saga.model.options import Guarantees
+from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from countermand.tools import ToolDeclarationError
-from countermand.tools.decorator import compensable, read_only
-from countermand.tools.functions import Function
+from countermand.tools.callbacks import Function
+from countermand.tools.decorators import compensable, read_only
 from tests.support.sagas.env import DemoEnv
 
 UNDONE: dict[str, object] = {}
 """The compensation's arguments, by step key."""
 
 
-class Hang(Frozen):
+class Hang(FrozenModel):
     picture: str
 
 
-class Paint(Frozen):
+class Paint(FrozenModel):
     wall: str
 
 
-class Done(Frozen):
+class Done(FrozenModel):
     what: str
 
 
-async def undo_any(call: StepContext, args: BaseModel, result: BaseModel | None) -> Undone:
+async def undo_any(call: StepContext, args: BaseModel, result: BaseModel | None) -> UndoResult:
     UNDONE[call.step_key] = (args, result)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
-async def always_unknown(_call: StepContext, _args: BaseModel) -> Probed[Done]:
-    return Probed(ProbeAnswer.UNKNOWN)
+async def always_unknown(_call: StepContext, _args: BaseModel) -> ProbeResult[Done]:
+    return ProbeResult(ProbeAnswer.UNKNOWN)
 
 
 @compensable(
@@ -79,12 +79,12 @@ async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: D
     ]
 
 
-async def undo_painting(_call: StepContext, _args: Paint, _result: Done | None) -> Undone:
-    return Undone(effective=True)
+async def undo_painting(_call: StepContext, _args: Paint, _result: Done | None) -> UndoResult:
+    return UndoResult(effective=True)
 
 
-async def undo_known_result(_call: StepContext, _args: BaseModel, _result: BaseModel) -> Undone:
-    return Undone(effective=True)
+async def undo_known_result(_call: StepContext, _args: BaseModel, _result: BaseModel) -> UndoResult:
+    return UndoResult(effective=True)
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from temporalio.client import Client
 from countermand import SagaState
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga.audit.checks import read_leaf
 from countermand.saga.audit.database import read_log
-from countermand.saga.audit.entries import Entry
+from countermand.saga.audit.entries import AuditEntry
 from countermand.saga.audit.log import LOG_FILE, AuditLog
+from countermand.saga.audit.receipt_checks import read_leaf
 from countermand.saga.model.toolset import tools_of
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -32,12 +32,12 @@ async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> 
     log.close()
 
 
-def entries_of(folder: Path, saga_id: str) -> list[Entry]:
+def entries_of(folder: Path, saga_id: str) -> list[AuditEntry]:
     with read_log(folder / LOG_FILE) as reader:
         return [entry for leaf in reader.leaves_of(saga_id) for entry in read_leaf(leaf)[1]]
 
 
-async def in_the_log(folder: Path, saga_id: str, state: SagaState | None = None) -> list[Entry]:
+async def in_the_log(folder: Path, saga_id: str, state: SagaState | None = None) -> list[AuditEntry]:
     """Wait until the log contains the saga's close, with this state if one is given."""
 
     async def logged() -> bool:

@@ -6,7 +6,7 @@ from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
-from countermand.saga.model.retries import APPEND
+from countermand.saga.model.default_timeouts import APPEND
 
 
 class HeldAppends(Interceptor):

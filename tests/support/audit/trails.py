@@ -10,13 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from countermand.saga.audit.chain import Receipt
-from countermand.saga.audit.checks import Verification
+from countermand.saga.audit.chain import AuditReceipt
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import (
+    AuditEntry,
     CloseEntry,
     DecisionEntry,
-    Entry,
     OutcomeEntry,
     ResidualEntry,
     StepEntry,
@@ -25,14 +24,15 @@ from countermand.saga.audit.entries import (
 )
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
+from countermand.saga.audit.receipt_checks import VerificationReport
 from countermand.saga.audit.verify import verify
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Effect, Outcome
+from countermand.saga.model.types import CallOutcome, EffectKind
 
 NOON = datetime(2026, 11, 2, 12, tzinfo=UTC)
 
 
-def order(saga_id: str) -> list[Entry]:
+def order(saga_id: str) -> list[AuditEntry]:
     """The six entries of a committed order."""
     args = digest({"customer": "ada@example.org", "sku": "TEA-1", "saga": saga_id})
     key, tool, agent = f"{saga_id}:1", "authorize", "agent:billing"
@@ -42,17 +42,23 @@ def order(saga_id: str) -> list[Entry]:
             seq=2, time=NOON, actor="guard", step_no=1, tool=tool, args=args, rule="allowlist", verdict="allowed"
         ),
         StepEntry(
-            seq=3, time=NOON, actor="executor", step_no=1, key=key, tool=tool, effect=Effect.COMPENSABLE, args=args
+            seq=3, time=NOON, actor="executor", step_no=1, key=key, tool=tool, effect=EffectKind.COMPENSABLE, args=args
         ),
         OutcomeEntry(
-            seq=4, time=NOON, actor="executor", step_no=1, key=key, outcome=Outcome.DONE, result=digest({"id": "pay_1"})
+            seq=4,
+            time=NOON,
+            actor="executor",
+            step_no=1,
+            key=key,
+            outcome=CallOutcome.DONE,
+            result=digest({"id": "pay_1"}),
         ),
         DecisionEntry(seq=5, time=NOON, actor=agent, model="stub", prompt=digest("authorized")),
         CloseEntry(seq=6, time=NOON, actor="executor", state=SagaState.COMMITTED),
     ]
 
 
-def done_by_hand(saga_id: str, operator: str = "grace") -> list[Entry]:
+def done_by_hand(saga_id: str, operator: str = "grace") -> list[AuditEntry]:
     """An operator's decision on a residual, recorded after the saga closed."""
     return [
         ResidualEntry(
@@ -78,12 +84,12 @@ class Trail:
     def path(self) -> Path:
         return self.folder / LOG_FILE
 
-    def append(self, saga_id: str, entries: list[Entry]) -> Receipt:
+    def append(self, saga_id: str, entries: list[AuditEntry]) -> AuditReceipt:
         """Append through a newly opened log."""
         with closing(AuditLog.in_folder(self.folder)) as log:
             return log.append(saga_id, entries)
 
-    def append_elsewhere(self, saga_id: str, entries: list[Entry]) -> Receipt:
+    def append_elsewhere(self, saga_id: str, entries: list[AuditEntry]) -> AuditReceipt:
         """Append as a new machine does, which has no watermark to notice a restore by."""
         shutil.rmtree(self.folder / "audit-watermarks")
         return self.append(saga_id, entries)
@@ -96,7 +102,7 @@ class Trail:
                 connection.execute(statement)
         connection.close()
 
-    def verify(self, *, with_heads: bool = False) -> Verification:
+    def verify(self, *, with_heads: bool = False) -> VerificationReport:
         heads = read_heads(self.folder / HEADS_FILE) if with_heads else ()
         with read_log(self.path) as reader:
             return verify(reader, read_keyring(self.folder / KEYRING_FILE), heads)

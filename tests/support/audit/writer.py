@@ -7,11 +7,13 @@ from pathlib import Path
 
 from countermand.saga.audit.entries import CloseEntry
 from countermand.saga.audit.keys import load_signer
-from countermand.saga.audit.log import AuditLog, Salts
+from countermand.saga.audit.log import AuditLog, SaltStore
 from countermand.saga.model.reports import SagaState
 
 folder, where, salts, prefix, count = sys.argv[1:]
-log = AuditLog(where, salts=Salts(salts), signer=load_signer(Path(folder)), heads=Path(folder) / "audit-heads.jsonl")
+log = AuditLog(
+    where, salts=SaltStore(salts), signer=load_signer(Path(folder)), heads=Path(folder) / "audit-heads.jsonl"
+)
 
 
 def append(saga_id: str) -> str:

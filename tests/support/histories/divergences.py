@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.telemetry.runtimes import silent_runtime
 from tests.support.histories.files import Run, SagaHistories
 
@@ -40,7 +40,7 @@ Kind = Literal["activity", "child workflow", "result"]
 # The commands of a workflow with their arguments: as recorded in a history, and as the current code issues them.
 
 
-class Command(Frozen):
+class Command(FrozenModel):
     """One command. ``args`` holds its arguments as JSON values; ``event`` is its event id in the history."""
 
     kind: Kind
@@ -162,7 +162,7 @@ def _record(commands: list[Command], kind: Kind, args: Sequence[Any], id_: str =
     commands.append(Command(kind=kind, id=id_, type=type_, args=encoded))
 
 
-class Divergence(Frozen):
+class Divergence(FrozenModel):
     """The first command that differs. ``event`` is its event id in the history; ``field`` a path in its arguments."""
 
     workflow_id: str

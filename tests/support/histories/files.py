@@ -10,13 +10,13 @@ from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.saga.history.requests import quoted
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.temporal_queries import quoted
 from countermand.saga.model.ids import workflow_ids_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
-from countermand.saga.recovery.sagas import SagaNotFound
+from countermand.saga.model.types import JSON_OBJECT, FrozenModel, JsonObject
+from countermand.saga.recovery.saga_reader import SagaNotFound
 from tests.support.histories.payloads import decode_payloads
 
 FORMAT = 1
@@ -25,7 +25,7 @@ _LEFT_OUT = frozenset({"stackTrace", "identity", "taskId", "requestId", "userMet
 """Fields that name machines, processes and paths, or differ in every run; a replay needs none of them."""
 
 
-class Run(Frozen):
+class Run(FrozenModel):
     """One run of one workflow. ``history`` has the JSON format of Temporal's command line and web UI."""
 
     workflow_id: str
@@ -48,7 +48,7 @@ class Run(Frozen):
         return steps
 
 
-class SagaHistories(Frozen):
+class SagaHistories(FrozenModel):
     """A saga: the runs of its workflow, then those of its recovery, its revocation and its residuals workflow."""
 
     format: Literal[1] = FORMAT

@@ -3,17 +3,17 @@
 import asyncio
 import sys
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
+from countermand.cache.session_feed import SessionFeed
 from tests.support.mcp.sessions import Sessions
 from tests.support.servers.redis_servers import PATIENT
 
 
 async def main(redis_url: str) -> None:
-    async with Connection(redis_url, PATIENT) as connection:
-        cache, feed = ContextCache(connection), Feed(connection)
+    async with RedisConnection(redis_url, PATIENT) as connection:
+        cache, feed = ContextCache(connection), SessionFeed(connection)
         await create_server(Sessions(), cache, feed).run_stdio_async(show_banner=False)
 
 

@@ -1,6 +1,13 @@
 """A substitute for the session workflows behind the MCP server."""
 
-from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact
+from countermand.cache.values import (
+    FactConflict,
+    FactRefused,
+    PutFactRequest,
+    SessionContext,
+    SessionFact,
+    SessionFacts,
+)
 from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
 
@@ -14,21 +21,21 @@ class Sessions:
 
     def __init__(self) -> None:
         self.contexts = {"s1": context(3), "foreign": context(session="foreign", tenant="other")}
-        self.kept: dict[str, Fact] = {}
+        self.kept: dict[str, SessionFact] = {}
 
     async def list_sessions(self) -> tuple[str, ...]:
         return ("s1",)
 
-    async def context(self, session: str) -> Context | None:
+    async def context(self, session: str) -> SessionContext | None:
         return self.contexts.get(session)
 
-    async def facts(self, session: str) -> Facts | None:
+    async def facts(self, session: str) -> SessionFacts | None:
         if session != "s1":
             return None
         version = sum(fact.version for fact in self.kept.values())
-        return Facts(tenant="default", session=session, version=version, facts=tuple(self.kept.values()))
+        return SessionFacts(tenant="default", session=session, version=version, facts=tuple(self.kept.values()))
 
-    async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
+    async def put_fact(self, session: str, put: PutFactRequest) -> SessionFact | FactConflict | FactRefused | None:
         if session != "s1":
             return None
         if put.name == "unwanted":
@@ -36,7 +43,7 @@ class Sessions:
         current = self.kept[put.name].version if put.name in self.kept else 0
         if current != put.expected_version:
             return FactConflict(current_version=current)
-        self.kept[put.name] = Fact(name=put.name, value=put.value, version=current + 1)
+        self.kept[put.name] = SessionFact(name=put.name, value=put.value, version=current + 1)
         return self.kept[put.name]
 
     async def saga_status(self, saga_id: str) -> JsonObject | None:

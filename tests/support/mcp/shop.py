@@ -15,7 +15,7 @@ from langchain_core._api import suppress_langchain_beta_warning
 from langchain_core.tools import BaseTool
 from pydantic import BaseModel
 
-from countermand.cli.options.listening import listen, url_of
+from countermand.cli.options.http_server import listen, url_of
 from tests.support.contract import Happened
 
 

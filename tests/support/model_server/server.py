@@ -12,7 +12,7 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cli.options.http_server import listen, serve_app, url_of
 from order_desk.stub.model import StubModel
 from tests.support.model_server.anthropic import ANTHROPIC
 from tests.support.model_server.ollama import OLLAMA

@@ -1,6 +1,6 @@
 """An order in plain words, and its tool calls as script steps, for tests of turns with scripted models."""
 
-from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
+from countermand.agents.models.scripted import ScriptCall, ScriptExpectation, ScriptStep
 from countermand.saga.model.types import JsonObject
 
 TEXT = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
@@ -18,7 +18,7 @@ KINDS = ["cluster", "load_balancer", "load_balancer", "message", "payment", "res
 def calls(*made: tuple[str, JsonObject], last: str | None = None) -> ScriptStep:
     """One model message with these calls."""
     return ScriptStep(
-        expect=Expect(last_tool=last), calls=tuple(ScriptCall(tool=name, args=args) for name, args in made)
+        expect=ScriptExpectation(last_tool=last), calls=tuple(ScriptCall(tool=name, args=args) for name, args in made)
     )
 
 

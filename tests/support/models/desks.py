@@ -4,7 +4,7 @@ One agent needs no handoffs, so its scripts and its turns are shorter than those
 """
 
 from countermand import Agent, Countermand, Limit, Policy, Team
-from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.saga.model.toolset import Toolset
 from order_desk.agents import POLICY, SAGA_RULES
 from tests.support.toolset import SHARED

@@ -8,7 +8,7 @@ from temporalio.client import Client
 
 from countermand import Agent, CountermandPlugin, Team, Toolset
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.extensions import ChatModel
+from countermand.saga.model.toolset_extensions import ChatModel
 from order_desk.toolset import DEMO
 from tests.support.models.desks import built
 from tests.support.sagas.env import SagaEnv, Talk

@@ -11,7 +11,7 @@ from langchain.chat_models import init_chat_model
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import TypeAdapter
 
-from countermand.saga.model.values import violation
+from countermand.saga.model.serialization import violation
 
 _MESSAGES = TypeAdapter(list[dict[str, Any]])
 

@@ -10,7 +10,7 @@ import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse, Response
 
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 
 TOOL, ARGS = "undo_to", '{"step_no": 0}'

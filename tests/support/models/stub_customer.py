@@ -8,13 +8,13 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
-from countermand.agents.graphs.turn_middleware import CONFIRMED
-from countermand.agents.messages import Notice, as_notice, refusal_message
+from countermand.agents.messages import NoticeKind, as_notice, refusal_message
+from countermand.agents.middleware.turn_middleware import CONFIRMED
 from countermand.saga.model.policy import Money
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments
-from countermand.tools.builtin.toolset import Revoked
+from countermand.tools.builtin.toolset import RevokeTransactionResult
 from countermand.tools.loading import load_tools
 from order_desk.cloud import Cluster, LoadBalancer
 from order_desk.dns import DomainRoute
@@ -87,7 +87,7 @@ class StubCustomer:
     def _rolled_back(self, message: AIMessage, reason: str) -> str:
         self.messages += [refusal_message(call, "the transaction was rolled back") for call in message.tool_calls]
         self.messages.append(
-            as_notice(AIMessage(f"Rolled back: {reason}. Nothing remains in effect."), Notice.ROLLBACK)
+            as_notice(AIMessage(f"Rolled back: {reason}. Nothing remains in effect."), NoticeKind.ROLLBACK)
         )
         return self.messages[-1].text
 
@@ -124,6 +124,6 @@ class StubCustomer:
             case "send_confirmation":
                 return SentMail(mail_id=f"msg_{no}", to=self._quotes[args["quote_id"]].email)
             case "revoke_transaction":
-                return Revoked(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
+                return RevokeTransactionResult(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
             case _:
                 return LoadBalancer(load_balancer_id=f"lb_{no}", cluster_id="clu", address="192.0.2.1")

@@ -5,14 +5,14 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand import Policy, Probed, StepContext, Undone
+from countermand import Policy, ProbeResult, StepContext, UndoResult
 from countermand.agents.team.team import Agent, Team
-from countermand.saga.model.options import Cost, Guarantees
 from countermand.saga.model.policy import Money
+from countermand.saga.model.tool_options import Cost, Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.tools import ProbeAnswer
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 
 CLERK = Team(
     agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),),
@@ -25,7 +25,7 @@ PAYMENTS: dict[str, int] = {}
 NOTES: Mapping[str, str] = {"broken": "caf\ud800"}
 
 
-class Pay(Frozen):
+class Pay(FrozenModel):
     """A payment to make."""
 
     account: int
@@ -34,7 +34,7 @@ class Pay(Frozen):
     note: str = ""
 
 
-class Paid(Frozen):
+class Paid(FrozenModel):
     """A completed payment."""
 
     id: int
@@ -44,15 +44,15 @@ class Paid(Frozen):
     details: JsonObject = Field(default={})
 
 
-async def refund_payout(call: StepContext, _args: Pay, _result: Paid | None) -> Undone:
+async def refund_payout(call: StepContext, _args: Pay, _result: Paid | None) -> UndoResult:
     """Refund a payout."""
-    return Undone(effective=PAYMENTS.pop(call.step_key, None) is not None, detail="\ud800")
+    return UndoResult(effective=PAYMENTS.pop(call.step_key, None) is not None, detail="\ud800")
 
 
-async def _find(call: StepContext, args: Pay) -> Probed[Paid]:
+async def _find(call: StepContext, args: Pay) -> ProbeResult[Paid]:
     if call.step_key not in PAYMENTS:
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, _paid(args))
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
+    return ProbeResult(ProbeAnswer.LANDED, _paid(args))
 
 
 async def _price(args: Pay) -> Money:

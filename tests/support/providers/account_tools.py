@@ -3,8 +3,8 @@
 from collections import defaultdict
 from pathlib import Path
 
-from countermand import Frozen, Probed, StepContext, Undone, compensable
-from countermand.saga.model.options import Guarantees
+from countermand import FrozenModel, ProbeResult, StepContext, UndoResult, compensable
+from countermand.saga.model.tool_options import Guarantees
 from countermand.tools import ProbeAnswer, ToolSpec
 
 FOLDER = Path(__file__).resolve().parent
@@ -14,16 +14,16 @@ charged: defaultdict[str, list[str]] = defaultdict(list)
 """The accounts that each saga has ever charged."""
 
 
-class Charge(Frozen):
+class Charge(FrozenModel):
     """Charge the account."""
 
 
 def make_charge(account: str) -> ToolSpec[Charge, Charge]:
-    async def refund_account(_call: StepContext, _args: Charge, _result: Charge | None) -> Undone:
-        return Undone(effective=True)
+    async def refund_account(_call: StepContext, _args: Charge, _result: Charge | None) -> UndoResult:
+        return UndoResult(effective=True)
 
-    async def find(_call: StepContext, _args: Charge) -> Probed[Charge]:
-        return Probed(ProbeAnswer.UNKNOWN)
+    async def find(_call: StepContext, _args: Charge) -> ProbeResult[Charge]:
+        return ProbeResult(ProbeAnswer.UNKNOWN)
 
     @compensable(
         undo=refund_account,

@@ -7,7 +7,7 @@ from langchain_core.tools import tool
 
 from countermand import (
     Cost,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Money,
     Principal,
@@ -16,7 +16,7 @@ from countermand import (
     Toolset,
     ToolUnavailable,
     Trust,
-    Undone,
+    UndoResult,
     compensable,
     irreversible,
     read_only,
@@ -32,7 +32,7 @@ principals: dict[str, set[tuple[str, Principal]]] = defaultdict(set)
 """By account, for whom the calls, probes and undos were made."""
 
 
-class Posted(Frozen):
+class Posted(FrozenModel):
     code: str = "v1"
 
 
@@ -47,9 +47,9 @@ def _post(call: StepContext, account: str, amount: int = 100, voucher: str | Non
     return Posted()
 
 
-def _reverse(call: StepContext, call_key: str, account: str) -> Undone:
+def _reverse(call: StepContext, call_key: str, account: str) -> UndoResult:
     principals[account].add(("undo", call.principal))
-    return Undone(effective=booked[account].pop(call_key, None) is not None)
+    return UndoResult(effective=booked[account].pop(call_key, None) is not None)
 
 
 def _find(call: StepContext, call_key: str, account: str) -> Posted | None:

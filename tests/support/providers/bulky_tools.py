@@ -6,18 +6,18 @@ from collections import Counter
 from pydantic import Field
 from temporalio import workflow
 
-from countermand import Probed, SagaReport, SagaRolledBack, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import ProbeResult, SagaReport, SagaRolledBack, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.saga import workflow_saga
-from countermand.saga.model.options import Execution, Guarantees
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
+from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, SagaOptions
+from countermand.saga.model.types import FrozenModel, SagaOptions
 from countermand.tools import ProbeAnswer
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 from tests.support.keys import is_of_saga
 
 
-class Bulk(Frozen):
+class Bulk(FrozenModel):
     """The size of each part of a call in bytes, and how the call fails."""
 
     args: int = 0
@@ -35,7 +35,7 @@ class StoreBulk(Bulk):
     body: str = ""
 
 
-class Stored(Frozen):
+class Stored(FrozenModel):
     """What was stored."""
 
     body: str
@@ -60,7 +60,7 @@ class Store:
 STORE = Store()
 
 
-async def drop_bulk(call: StepContext, args: StoreBulk, result: Stored | None) -> Undone:
+async def drop_bulk(call: StepContext, args: StoreBulk, result: Stored | None) -> UndoResult:
     """Delete what was stored."""
     if args.stuck and call.saga_id not in STORE.back:
         raise ToolUnavailable("e" * args.undo_error)
@@ -69,14 +69,14 @@ async def drop_bulk(call: StepContext, args: StoreBulk, result: Stored | None) -
     if had is not None:
         STORE.undo_order.append(call.step_key)
         STORE.undone_with[call.step_key] = (len(args.body), None if result is None else len(result.body))
-    return Undone(effective=had is not None, detail="d" * args.detail)
+    return UndoResult(effective=had is not None, detail="d" * args.detail)
 
 
-async def find_bulk(call: StepContext, args: StoreBulk) -> Probed[Stored]:
+async def find_bulk(call: StepContext, args: StoreBulk) -> ProbeResult[Stored]:
     """Find out whether the object is stored."""
     if call.step_key in STORE.standing:
-        return Probed(ProbeAnswer.LANDED, Stored(body="r" * args.result))
-    return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.LANDED, Stored(body="r" * args.result))
+    return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 async def _store(call: StepContext, args: StoreBulk) -> Stored:
@@ -133,7 +133,7 @@ async def store_huge(call: StepContext, args: StoreBulk) -> Stored:
 TOOLS = Toolset(store_bulk, store_modest, store_huge)
 
 
-class BulkPlan(Frozen):
+class BulkPlan(FrozenModel):
     """Groups of concurrent calls, and how the saga ends: commit, fail, or wait until it is terminated."""
 
     groups: tuple[tuple[tuple[str, Bulk], ...], ...]

@@ -2,24 +2,24 @@
 
 from pydantic import Field
 
-from countermand import Probed, StepContext, Undone
-from countermand.saga.model.options import Guarantees
+from countermand import ProbeResult, StepContext, UndoResult
+from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 
 paid_keys: set[str] = set()
 """Idempotency keys of the active payments."""
 
 
-class PayOut(Frozen):
+class PayOut(FrozenModel):
     """Pay out money."""
 
     account: str = Field(description="The recipient. No refund is possible while it is in ``closed_accounts``.")
 
 
-class PaidOut(Frozen):
+class PaidOut(FrozenModel):
     """A completed payment."""
 
     account: str
@@ -28,20 +28,20 @@ class PaidOut(Frozen):
 closed_accounts: set[str] = set()
 
 
-async def refund(call: StepContext, args: PayOut, _result: PaidOut | None) -> Undone:
+async def refund(call: StepContext, args: PayOut, _result: PaidOut | None) -> UndoResult:
     """Refund a payment."""
     if args.account in closed_accounts:
         # A validation error is not retried.
         PaidOut.model_validate({})
     was_paid = call.step_key in paid_keys
     paid_keys.discard(call.step_key)
-    return Undone(effective=was_paid)
+    return UndoResult(effective=was_paid)
 
 
-async def _find(call: StepContext, args: PayOut) -> Probed[PaidOut]:
+async def _find(call: StepContext, args: PayOut) -> ProbeResult[PaidOut]:
     if call.step_key in paid_keys:
-        return Probed(ProbeAnswer.LANDED, PaidOut(account=args.account))
-    return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.LANDED, PaidOut(account=args.account))
+    return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 @compensable(

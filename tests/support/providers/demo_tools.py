@@ -4,9 +4,9 @@ from collections.abc import Awaitable, Callable
 
 from pydantic import BaseModel
 
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.tool import Declared
-from countermand.saga.model.types import Probed, StepContext, Undone
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.tool_spec import DeclaredTool
+from countermand.saga.model.types import ProbeResult, StepContext, UndoResult
 from order_desk.cloud import create_load_balancer, provision_cluster
 from order_desk.dns import register_domain_route
 from order_desk.inventory import Quote, QuoteOrder, quote_order, reserve_stock
@@ -27,19 +27,19 @@ def undo_of(call: StepContext) -> StepContext:
     return call.model_copy(update={"key": undo_key_of(call.step_key)})
 
 
-async def forward(tool: Declared, call: StepContext, args: BaseModel) -> BaseModel:
+async def forward(tool: DeclaredTool, call: StepContext, args: BaseModel) -> BaseModel:
     result: BaseModel = await tool.declaration.forward(call, args)
     return result
 
 
-async def undo(tool: Declared, call: StepContext, args: BaseModel, result: BaseModel | None = None) -> Undone:
+async def undo(tool: DeclaredTool, call: StepContext, args: BaseModel, result: BaseModel | None = None) -> UndoResult:
     assert tool.declaration.undo is not None
     return await tool.declaration.undo(undo_of(call), args, result)
 
 
-async def probe(tool: Declared, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+async def probe(tool: DeclaredTool, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
     assert tool.declaration.probe is not None
-    probed: Probed[BaseModel] = await tool.declaration.probe(call, args)
+    probed: ProbeResult[BaseModel] = await tool.declaration.probe(call, args)
     return probed
 
 
@@ -89,7 +89,7 @@ async def mail_args() -> BaseModel:
 
 
 Arguments = Callable[[], Awaitable[BaseModel]]
-COMPENSABLE: list[tuple[Declared, str, Arguments]] = [
+COMPENSABLE: list[tuple[DeclaredTool, str, Arguments]] = [
     (reserve_stock, "inventory.reserve", reservation_args),
     (authorize_payment, "payments.authorize", authorization_args),
     (capture_payment, "payments.capture", payment),
@@ -97,4 +97,4 @@ COMPENSABLE: list[tuple[Declared, str, Arguments]] = [
     (create_load_balancer, "cloud.create_load_balancer", cluster),
     (register_domain_route, "dns.register", balancers),
 ]
-IRREVERSIBLE: list[tuple[Declared, str, Arguments]] = [(send_confirmation, "mail.send", mail_args)]
+IRREVERSIBLE: list[tuple[DeclaredTool, str, Arguments]] = [(send_confirmation, "mail.send", mail_args)]

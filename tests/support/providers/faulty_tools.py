@@ -9,14 +9,14 @@ from typing import Generic, Literal, TypeVar
 
 from pydantic import BaseModel
 
-from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
-from countermand.saga.model.options import Execution, Guarantees, OnFailure
-from countermand.saga.model.tool import ToolSpec
+from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand.saga.model.tool_options import Execution, Guarantees, OnFailure
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen
+from countermand.saga.model.types import EffectKind, FrozenModel
 from order_desk import client
 from order_desk.world.models import cloud, dns, inventory, mail, payments
-from order_desk.world.models.common import UndoResult
+from order_desk.world.models.common import UndoResponse
 from tests.support.sagas.moments import moments_of
 
 WireT = TypeVar("WireT", bound=BaseModel)
@@ -33,7 +33,7 @@ START_TO_CLOSE = timedelta(seconds=0.6)
 _FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
-class CallFaults(Frozen):
+class CallFaults(FrozenModel):
     """The faults of a step's calls: one for each attempt, none for later attempts."""
 
     forward: tuple[CallFault, ...] = ()
@@ -41,7 +41,7 @@ class CallFaults(Frozen):
     probe: tuple[CallFault, ...] = ()
 
 
-class Made(Frozen):
+class Made(FrozenModel):
     """The resource that a step created."""
 
     id: str
@@ -62,13 +62,13 @@ class Operation(Generic[WireT]):
         """Run the operation."""
         return Made(id=self.made(await client.execute(self.do, self.answer, self.body(call.key), key=call.key)))
 
-    async def undone(self, call: StepContext) -> Undone:
+    async def undone(self, call: StepContext) -> UndoResult:
         """Undo the operation."""
         return client.as_undone(
-            await client.undo(self.undo, UndoResult[self.undo_answer or self.answer], call.step_key, call.key)
+            await client.undo(self.undo, UndoResponse[self.undo_answer or self.answer], call.step_key, call.key)
         )
 
-    async def landed(self, call: StepContext) -> Probed[Made]:
+    async def landed(self, call: StepContext) -> ProbeResult[Made]:
         """Find out whether the operation landed."""
         return await client.probe(self.do, call.step_key, self.answer, lambda answer: Made(id=self.made(answer)))
 
@@ -171,7 +171,7 @@ def faulty_tool(
     name: str,
     operation: Operation[WireT],
     *,
-    effect: Effect = Effect.COMPENSABLE,
+    effect: EffectKind = EffectKind.COMPENSABLE,
     on_failure: OnFailure = "rollback",
     attempts: int = 2,
     start_to_close: timedelta = START_TO_CLOSE,
@@ -181,13 +181,13 @@ def faulty_tool(
     async def forward(call: StepContext, args: CallFaults) -> Made:
         return await _with_fault(args.forward, call, "do", lambda: operation.act(call))
 
-    async def undo(call: StepContext, args: CallFaults, _result: Made | None) -> Undone:
+    async def undo(call: StepContext, args: CallFaults, _result: Made | None) -> UndoResult:
         return await _with_fault(args.undo, call, "undo", lambda: operation.undone(call))
 
-    async def probe(call: StepContext, args: CallFaults) -> Probed[Made]:
+    async def probe(call: StepContext, args: CallFaults) -> ProbeResult[Made]:
         return await _with_fault(args.probe, call, "probe", lambda: operation.landed(call))
 
-    can_undo = effect is Effect.COMPENSABLE
+    can_undo = effect is EffectKind.COMPENSABLE
     return ToolSpec(
         name=name,
         description=name,
@@ -228,16 +228,16 @@ hold_money_slowly = faulty_tool("hold_money_slowly", MONEY, start_to_close=timed
 make_cluster = faulty_tool("make_cluster", CLUSTER)
 write_route = faulty_tool("write_route", ROUTE)
 try_stock = faulty_tool("try_stock", STOCK, on_failure="continue")
-send_note = faulty_tool("send_note", MAIL, effect=Effect.IRREVERSIBLE)
+send_note = faulty_tool("send_note", MAIL, effect=EffectKind.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
 send_note_patiently = replace(
-    faulty_tool("send_note_patiently", MAIL, effect=Effect.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
+    faulty_tool("send_note_patiently", MAIL, effect=EffectKind.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
     guarantees=replace(_FENCED, late_calls_within=START_TO_CLOSE),
 )
 look_up = ToolSpec(
     name="look_up",
     description="look_up",
-    effect=Effect.READ,
+    effect=EffectKind.READ,
     args=CallFaults,
     result=Made,
     forward=_look,

@@ -7,14 +7,14 @@ from datetime import timedelta
 
 from temporalio.client import WorkflowHandle
 
-from countermand import Execution, Frozen, PlannedStep, SagaReport, StepContext, ToolRefused, Toolset, read_only
-from countermand.saga.planned import PlannedSaga
+from countermand import Execution, FrozenModel, PlannedStep, SagaReport, StepContext, ToolRefused, Toolset, read_only
+from countermand.saga.workflows.planned_saga import PlannedSaga
 from tests.support.sagas.env import SagaEnv
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 
 
-class Paused(Frozen):
+class Paused(FrozenModel):
     name: str
 
 

@@ -4,15 +4,15 @@ import asyncio
 from datetime import timedelta
 from typing import Literal
 
-from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
-from countermand.saga.model.options import Guarantees
+from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
-from countermand.tools.decorator import compensable
+from countermand.tools.decorators import compensable
 
 
-class Keep(Frozen):
+class Keep(FrozenModel):
     """How many rows to keep, and whether the call or its undo fails."""
 
     rows: int = 0
@@ -20,7 +20,7 @@ class Keep(Frozen):
     undo: Literal["", "unavailable", "cancelled"] = ""
 
 
-class Row(Frozen):
+class Row(FrozenModel):
     """One row."""
 
     id: int
@@ -29,7 +29,7 @@ class Row(Frozen):
     ok: bool = True
 
 
-class Kept(Frozen):
+class Kept(FrozenModel):
     """The rows."""
 
     rows: tuple[Row, ...]
@@ -39,7 +39,7 @@ DROPPED: dict[str, list[int]] = {}
 """The steps that were undone, in order, by saga."""
 
 
-async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> Undone:  # noqa: ARG001 - the undo's signature
+async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> UndoResult:  # noqa: ARG001 - the undo's signature
     """Delete the rows."""
     if args.undo == "unavailable":
         raise ToolUnavailable("no connection", retry_after=timedelta(milliseconds=10))
@@ -48,14 +48,14 @@ async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> Undon
         raise asyncio.CancelledError
     dropped = DROPPED.setdefault(call.saga_id, [])
     if call.step_no in dropped:
-        return Undone(effective=False)
+        return UndoResult(effective=False)
     dropped.append(call.step_no)
-    return Undone(effective=True)
+    return UndoResult(effective=True)
 
 
-async def find_rows(call: StepContext, args: Keep) -> Probed[Kept]:  # noqa: ARG001 - the probe's signature
+async def find_rows(call: StepContext, args: Keep) -> ProbeResult[Kept]:  # noqa: ARG001 - the probe's signature
     """Find no rows, since every call gets its answer."""
-    return Probed(ProbeAnswer.NOT_LANDED)
+    return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 @compensable(

@@ -8,18 +8,18 @@ from temporalio.client import Client
 
 from countermand import (
     Failed,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Pending,
     StepContext,
     ToolRefused,
     Toolset,
-    Undone,
+    UndoResult,
     compensable,
     irreversible,
 )
 from countermand.saga.model.reports import PendingStep
-from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing.servers import until
 
 
@@ -36,7 +36,7 @@ class Books:
 BOOKS: dict[str, Books] = defaultdict(Books)
 
 
-class Transfer(Frozen):
+class Transfer(FrozenModel):
     deadline: timedelta = timedelta(days=3)
     poll_after: timedelta = timedelta(hours=1)
     refund_within: timedelta | None = None
@@ -47,11 +47,11 @@ class Transfer(Frozen):
         return Pending(reference="tr_1", deadline=self.deadline, poll_after=self.poll_after, url=url)
 
 
-class Paid(Frozen):
+class Paid(FrozenModel):
     receipt: int
 
 
-class Item(Frozen):
+class Item(FrozenModel):
     what: str
 
 
@@ -67,7 +67,7 @@ async def _refund_once(call: StepContext, args: Transfer, result: Paid) -> Pendi
 
 async def _recall(
     call: StepContext, args: Transfer, reference: str | None, undo_reference: str | None
-) -> Pending | Undone | None:
+) -> Pending | UndoResult | None:
     books = BOOKS[call.saga_id]
     assert reference == "tr_1"
     if undo_reference:
@@ -76,7 +76,7 @@ async def _recall(
         return await _refund_once(call, args, Paid(receipt=7))
     if args.can_stop:
         books.transfer = "stopped"
-    return Undone(effective=args.can_stop)
+    return UndoResult(effective=args.can_stop)
 
 
 async def _look_up(call: StepContext, args: Transfer) -> Paid | Pending | Failed | None:

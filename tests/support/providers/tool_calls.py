@@ -2,8 +2,8 @@
 
 import uuid
 
-from countermand import Pending, Undone
-from countermand.saga.model.keys import undo_key_of
+from countermand import Pending, UndoResult
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.types import StepContext
 from tests.support.keys import step_context
 
@@ -19,9 +19,9 @@ def undo_of(call: StepContext) -> StepContext:
     return call.model_copy(update={"key": undo_key_of(call.step_key), "attempt": 1})
 
 
-def finished(answer: Undone | Pending) -> Undone:
+def finished(answer: UndoResult | Pending) -> UndoResult:
     """An undo's answer, which must not be pending."""
-    assert isinstance(answer, Undone)
+    assert isinstance(answer, UndoResult)
     return answer
 
 

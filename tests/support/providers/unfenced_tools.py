@@ -2,15 +2,15 @@
 
 from datetime import timedelta
 
-from countermand import Probed, StepContext, Undone
-from countermand.saga.model.options import Execution, Guarantees
-from countermand.saga.model.tool import ToolSpec
+from countermand import ProbeResult, StepContext, UndoResult
+from countermand.saga.model.tool_options import Execution, Guarantees
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect
+from countermand.saga.model.types import EffectKind
 from countermand.tools import ProbeAnswer
 from order_desk import client
 from order_desk.world.models import inventory
-from order_desk.world.models.common import Page, Undo, UndoResult
+from order_desk.world.models.common import Page, Undo, UndoResponse
 from tests.support.providers.faulty_tools import STOCK, CallFaults, Made
 from tests.support.sagas.moments import moments_of
 
@@ -26,24 +26,24 @@ async def _do(call: StepContext, _args: CallFaults) -> Made:
     return await STOCK.act(call)
 
 
-async def _undo(call: StepContext, _args: CallFaults, _result: Made | None) -> Undone:
+async def _undo(call: StepContext, _args: CallFaults, _result: Made | None) -> UndoResult:
     held = await _held(call)
     if held is None:
-        return Undone(effective=False)
-    released = UndoResult[inventory.Reservation]
+        return UndoResult(effective=False)
+    released = UndoResponse[inventory.Reservation]
     return client.as_undone(await client.execute("inventory.release", released, Undo(id=held.id), key=call.key))
 
 
-async def _probe(call: StepContext, _args: CallFaults) -> Probed[Made]:
+async def _probe(call: StepContext, _args: CallFaults) -> ProbeResult[Made]:
     held = await _held(call)
     await moments_of(call.saga_id).reach(f"{call.step_no} probe ends")
-    return Probed(ProbeAnswer.NOT_LANDED) if held is None else Probed(ProbeAnswer.LANDED, Made(id=held.id))
+    return ProbeResult(ProbeAnswer.NOT_LANDED) if held is None else ProbeResult(ProbeAnswer.LANDED, Made(id=held.id))
 
 
 hold_unfenced = ToolSpec(
     name="hold_unfenced",
     description="hold_unfenced",
-    effect=Effect.COMPENSABLE,
+    effect=EffectKind.COMPENSABLE,
     args=CallFaults,
     result=Made,
     forward=_do,

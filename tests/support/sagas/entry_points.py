@@ -14,22 +14,33 @@ from langchain.agents import create_agent
 from temporalio import workflow
 from temporalio.client import Client
 
-from countermand import Countermand, Frozen, Plan, PlannedStep, Policy, Principal, SagaReport, Settings, ToolRefused
+from countermand import (
+    Countermand,
+    FrozenModel,
+    Plan,
+    PlannedStep,
+    Policy,
+    Principal,
+    SagaReport,
+    Settings,
+    ToolRefused,
+)
 from countermand.agents import TurnContext, TurnMiddleware, plan_script_tool
-from countermand.agents.chat.client import Chat
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.state import BatchSettings
+from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.session_state import Say
+from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.lines import Line
-from countermand.agents.swarm.state import SwarmSettings
 from countermand.runtime.client import load_approver
 from countermand.saga import PlannedSaga, workflow_saga
-from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction, describe
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.client.workflow_handle import SagaWorkflowHandle
+from countermand.saga.model.tool_descriptor import describe
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.transaction import Saga
+from countermand.saga.workflows.messages import ApplicationSagaInput, CallDetails, CallRequest, EndRequest
+from countermand.saga.workflows.user_workflow import WorkflowSaga
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.models.chat_orders import BYE, calls
@@ -41,7 +52,7 @@ Groups = list[list[tuple[str, JsonObject]]]
 """Calls by tool and arguments; those of an inner list are made in parallel."""
 
 
-class Job(Frozen):
+class Job(FrozenModel):
     """Calls to make, and to commit. Refusals are ignored, where the entry point can."""
 
     id: str
@@ -80,7 +91,7 @@ class OwnWorkflow:
     def approve(self) -> str:
         return "own approval"
 
-    async def _call(self, saga: Saga, job: Job, tool: str, args: JsonObject) -> None:
+    async def _call(self, saga: WorkflowSaga, job: Job, tool: str, args: JsonObject) -> None:
         with suppress(ToolRefused):
             await saga.run(BANK[tool], args, waive_approval=job.waiver)
 
@@ -89,7 +100,7 @@ class OwnWorkflow:
 class EntryPoints:
     """Each method runs a job to its end, and sets ``saga_id`` before its first call."""
 
-    NAMES: ClassVar = ("chat", "script", "swarm", "plan", "transaction", "driven")
+    NAMES: ClassVar = ("chat", "script", "batch", "plan", "transaction", "driven")
 
     client: Client
     queue: str
@@ -103,13 +114,13 @@ class EntryPoints:
     async def script(self, job: Job) -> None:
         await self._chat(job, calls(("run_plan_script", _script(job))))
 
-    async def swarm(self, job: Job) -> None:
+    async def batch(self, job: Job) -> None:
         self.saga_id.set_result(f"{job.id}/line")
-        lines = [Line(number=1, id="line", text="Go.")]
+        lines = [BatchLine(number=1, id="line", text="Go.")]
         model = self.model_of(*(calls(*group) for group in job.groups), BYE)
-        settings = SwarmSettings(model=model, graph=self._serve(job), principal=job.principal)
-        await swarms.start(self.client, job.id, lines, settings, task_queue=self.queue)
-        await swarms.handle_of(self.client, job.id).result()
+        settings = BatchSettings(model=model, graph=self._serve(job), principal=job.principal)
+        await batches.start(self.client, job.id, lines, settings, task_queue=self.queue)
+        await batches.handle_of(self.client, job.id).result()
 
     async def plan(self, job: Job) -> None:
         self.saga_id.set_result(job.id)
@@ -131,10 +142,10 @@ class EntryPoints:
         graph = Countermand(BANK, name="tests").wrap(agent, policy=job.policy, rollback="on_error")
         return SagaEnv(self.client, self.queue).serve(graph)
 
-    def _open(self, job: Job) -> DrivenTransaction:
+    def _open(self, job: Job) -> SagaWorkflowHandle:
         self.saga_id.set_result(job.id)
-        start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
-        return DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
+        start = ApplicationSagaInput(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
+        return SagaWorkflowHandle(self.client, job.id, start, task_queue=self.queue)
 
     def request(self, tool: ToolSpec, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""
@@ -144,7 +155,7 @@ class EntryPoints:
     async def grant(self, approval_id: str, by: str = "ada") -> None:
         await decide_approval(self.client, approval_id, granted=True, by=by, signer=load_approver(self.settings))
 
-    async def _drive(self, driven: DrivenTransaction, request: CallRequest) -> None:
+    async def _drive(self, driven: SagaWorkflowHandle, request: CallRequest) -> None:
         async def decided() -> bool:
             return not (await driven.status()).approvals
 
@@ -155,7 +166,7 @@ class EntryPoints:
     async def _chat(self, job: Job, *messages: ScriptStep) -> None:
         self.saga_id.set_result(f"{job.id}/t1")
         model, principal = self.model_of(*messages, BYE), job.principal
-        chat = Chat(
+        chat = ChatClient(
             client=self.client,
             task_queue=self.queue,
             session=job.id,
@@ -163,7 +174,7 @@ class EntryPoints:
             graph=self._serve(job),
             tenant=principal.tenant,
         )
-        await chat.result(await chat.say(Say(turn_id="first", text="Go.", by=principal.user)))
+        await chat.result(await chat.say(SendMessageRequest(turn_id="first", text="Go.", by=principal.user)))
 
 
 def _script(job: Job) -> JsonObject:

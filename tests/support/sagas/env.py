@@ -12,14 +12,14 @@ from typing import Self
 from temporalio.client import Client, WorkflowHandle, WorkflowHistory
 from temporalio.worker import Replayer
 
-from countermand.agents.calls.langgraph_internals import Graph
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.graph_host import HostedGraph
-from countermand.agents.chat.graph_state import describe_graph
+from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.session_state import Say, TurnTicket
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput, TurnResult
+from countermand.agents.chat.serving.graph_host import HostedGraph
+from countermand.agents.chat.serving.graph_state import describe_graph
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
+from countermand.agents.chat.turn_io import TurnInput, TurnResult
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.langgraph.internals import AnyGraph
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import plugin_of
 from countermand.saga.model.plan import Plan, PlannedStep
@@ -27,7 +27,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
-from countermand.saga.planned import PlannedSaga
+from countermand.saga.workflows.planned_saga import PlannedSaga
 from countermand.tools.loading import load_graph
 from order_desk.testing import WorldUnderTest
 
@@ -89,7 +89,7 @@ class SagaEnv:
         handle = await self.start_plan(*steps)
         return await handle.result()
 
-    def serve(self, graph: Graph | None = None) -> ServedGraph:
+    def serve(self, graph: AnyGraph | None = None) -> ServedGraph:
         """Let the environment's worker run a graph, and return its description for a conversation or a batch.
 
         Args:
@@ -106,7 +106,7 @@ class SagaEnv:
         return served.model_copy(update={"run_queue": self.task_queue})
 
     async def start_turn(
-        self, text: str, *, model: str = "stub", graph: Graph | None = None, tenant: str = "default"
+        self, text: str, *, model: str = "stub", graph: AnyGraph | None = None, tenant: str = "default"
     ) -> WorkflowHandle[GraphTurn, TurnResult]:
         """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``."""
         turn = TurnInput(
@@ -119,7 +119,7 @@ class SagaEnv:
         )
         return await self.client.start_workflow(GraphTurn.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
-    def chat(self, *, model: str = "stub", graph: Graph | None = None, tenant: str = "default") -> "Talk":
+    def chat(self, *, model: str = "stub", graph: AnyGraph | None = None, tenant: str = "default") -> "Talk":
         """Begin a conversation.
 
         Args:
@@ -129,7 +129,7 @@ class SagaEnv:
         """
         session = self.new_id("session")
         return Talk(
-            Chat(
+            ChatClient(
                 client=self.client,
                 task_queue=self.task_queue,
                 session=session,
@@ -160,7 +160,7 @@ class Talk:
         chat: The client of its session.
     """
 
-    chat: Chat
+    chat: ChatClient
 
     async def say(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnResult:
         """Send a message and wait for the turn's result.
@@ -173,9 +173,9 @@ class Talk:
         ticket = await self.begin(text, confirmed=confirmed, idempotency_key=idempotency_key)
         return await self.chat.result(ticket)
 
-    async def begin(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnTicket:
+    async def begin(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> AcceptedTurn:
         """Send a message as ``say`` does, but return a ticket instead of waiting for the result."""
-        return await self.chat.say(Say(text=text, confirmed=confirmed), idempotency_key)
+        return await self.chat.say(SendMessageRequest(text=text, confirmed=confirmed), idempotency_key)
 
 
 MAX_REPLAYED = 10

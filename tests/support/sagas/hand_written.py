@@ -12,7 +12,7 @@ from temporalio import workflow
 from countermand import Policy, SagaReport, SagaRolledBack, ToolRefused
 from countermand.saga import workflow_saga
 from countermand.saga.execution.resets import first_reached_after_reset
-from countermand.saga.transaction import Saga
+from countermand.saga.workflows.user_workflow import WorkflowSaga
 
 with workflow.unsafe.imports_passed_through():
     from tests.support.providers.faulty_tools import CallFaults, hold_money, hold_stock, send_note
@@ -133,7 +133,7 @@ class TimesOut:
 
     @workflow.run
     async def run(self) -> SagaReport:
-        saga: Saga | None = None
+        saga: WorkflowSaga | None = None
         try:
             async with self._limit, workflow_saga() as saga:
                 await saga.run(hold_money, OK)

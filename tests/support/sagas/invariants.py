@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.reports import Compensation, StepReport
-from countermand.saga.model.tool import ToolSpec
+from countermand.saga.model.reports import CompensationStatus, StepReport
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Outcome
+from countermand.saga.model.types import CallOutcome, EffectKind
 from countermand.testing.servers import DEADLINE
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
@@ -70,10 +70,10 @@ class Judge:
                 and other not in unordered
                 and do.seq < undo.seq
                 and not (other in undone and undone[other].seq < undo.seq)
-                and self.tool(other).effect is Effect.COMPENSABLE
+                and self.tool(other).effect is EffectKind.COMPENSABLE
                 and not self.tool(other).execution.independent_undo
                 # Without a fence, a call that got no answer may land at any time.
-                and (self.tool(other).fenced or self._step(other).outcome is Outcome.DONE)
+                and (self.tool(other).fenced or self._step(other).outcome is CallOutcome.DONE)
             }
             assert not later, f"step {no} was undone before the later steps {later}"
 
@@ -82,9 +82,9 @@ class Judge:
         done = {
             step.no
             for step in report.steps
-            if step.outcome is Outcome.DONE
-            and step.compensation is Compensation.NONE
-            and self.tool(step.no).effect is not Effect.READ
+            if step.outcome is CallOutcome.DONE
+            and step.compensation is CompensationStatus.NONE
+            and self.tool(step.no).effect is not EffectKind.READ
         }
         match report.state:
             case SagaState.COMMITTED:
@@ -110,6 +110,6 @@ def _expected(script: Script, tools: Toolset) -> set[int]:
         for name, _ in action.steps:
             steps.append(name)
             tool = tools[name]
-            if tool.effect is not Effect.READ and tool.on_failure == "rollback":
+            if tool.effect is not EffectKind.READ and tool.on_failure == "rollback":
                 kept.add(len(steps))
     return kept

@@ -14,7 +14,7 @@ from temporalio.worker import Worker
 from countermand import SagaReport
 from countermand.operations import settled
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.providers.faulty_tools import CallFault, CallFaults
@@ -29,7 +29,7 @@ WORKFLOWS = [ScriptedSaga, *hand_written.WORKFLOWS]
 _HEARTBEATS = timedelta(seconds=0.2)
 
 
-class Call(Frozen):
+class Call(FrozenModel):
     """A step of a script, and the fault that it meets."""
 
     tool: str

@@ -7,16 +7,16 @@ from temporalio import workflow
 from countermand import SagaReport, SagaRolledBack
 from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject
 
 
-class Do(Frozen):
+class Do(FrozenModel):
     """Steps that run concurrently."""
 
     steps: tuple[tuple[str, JsonObject], ...]
 
 
-class Script(Frozen):
+class Script(FrozenModel):
     """What the workflow does. ``careless`` code swallows every exception, including cancellation."""
 
     actions: tuple[Do, ...]

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from temporalio.client import Client
 
-from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.connection import ConnectionOptions, RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import tools_of
@@ -25,7 +25,7 @@ class Shared:
 
     env: DemoEnv
     cache: ContextCache
-    feed: Feed
+    feed: SessionFeed
 
 
 @asynccontextmanager
@@ -34,8 +34,8 @@ async def worker(
 ) -> AsyncGenerator[Shared]:
     """Run a worker with a separate near cache; two on one queue share its tasks."""
     async with AsyncExitStack() as stack:
-        redis = await stack.enter_async_context(Connection(url, options))
-        cache, feed = ContextCache(redis), Feed(redis)
+        redis = await stack.enter_async_context(RedisConnection(url, options))
+        cache, feed = ContextCache(redis), SessionFeed(redis)
         stack.enter_context(publish_facts_to(cache))
         config = client.config()
         config["plugins"] = [CountermandPlugin(tools_of(client), cache=cache, feed=feed)]

@@ -11,23 +11,23 @@ import uvicorn
 from temporalio.client import Client
 
 from countermand import Policy
-from countermand.agents.chat.client import Chat
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.chat.session_state import Say, TurnTicket
-from countermand.cache.connection import Connection
+from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.servers.access.control import AccessControl
-from countermand.servers.access.sign_ins import SignIns
-from countermand.servers.access.users import Quotas, Role, User, token_hash
+from countermand.servers.access.sign_ins import BrowserSessionStore
+from countermand.servers.access.users import AuthenticatedUser, RequestQuotas, UserRole, token_hash
 from countermand.servers.web.app import create_app
-from countermand.servers.web.site import Site
+from countermand.servers.web.site import SiteContext
 from order_desk.client import providers_at
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
@@ -55,19 +55,19 @@ class Served:
     """
 
     url: str
-    site: Site
+    site: SiteContext
     world: WorldUnderTest
 
     @property
     def client(self) -> Client:
         return self.site.template.client
 
-    async def say(self, text: str, *, graph: ChatGraph | None = None, model: str = "stub") -> TurnTicket:
+    async def say(self, text: str, *, graph: ChatGraph | None = None, model: str = "stub") -> AcceptedTurn:
         """Start a conversation whose customer has confirmed in advance."""
         template = self.site.template
         served = SagaEnv(self.client, template.task_queue).serve(graph) if graph else template.graph
         chat = replace(template, session=f"chat-{uuid.uuid4().hex[:8]}", graph=served, model=model)
-        return await chat.say(Say(turn_id="one", text=text, confirmed=True, by="owner"))
+        return await chat.say(SendMessageRequest(turn_id="one", text=text, confirmed=True, by="owner"))
 
     def order(self) -> str:
         """An order for a host name that no other test uses."""
@@ -75,7 +75,7 @@ class Served:
 
 
 @asynccontextmanager
-async def serve(site: Site, port: int = 0) -> AsyncGenerator[str]:
+async def serve(site: SiteContext, port: int = 0) -> AsyncGenerator[str]:
     """Serve the page inside the context; returns its address."""
     config = uvicorn.Config(create_app(site), log_config=None, lifespan="off", timeout_graceful_shutdown=1)
     with listen(port=port) as listener:
@@ -102,13 +102,13 @@ def page_valkey(tmp_path_factory: pytest.TempPathFactory) -> Generator[RedisServ
 @pytest.fixture
 async def site(
     temporal_local: Client, world: WorldUnderTest, page_valkey: RedisServer, tmp_path: Path
-) -> AsyncGenerator[Site]:
-    """The page's application, with workers for chats and swarms and with an audit log."""
+) -> AsyncGenerator[SiteContext]:
+    """The page's application, with workers for chats and batches and with an audit log."""
     queue = f"web-{uuid.uuid4().hex[:8]}"
     create_development_key(tmp_path)
     async with AsyncExitStack() as stack:
-        redis = await stack.enter_async_context(Connection(page_valkey.url, PATIENT))
-        feed = Feed(redis)
+        redis = await stack.enter_async_context(RedisConnection(page_valkey.url, PATIENT))
+        feed = SessionFeed(redis)
         log = AuditLog.in_folder(tmp_path)
         stack.callback(log.close)
         config = temporal_local.config()
@@ -116,7 +116,7 @@ async def site(
         client = Client(**config)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(run_workers(client, task_queue=queue))
-        template = Chat(
+        template = ChatClient(
             client=client,
             task_queue=queue,
             session="",
@@ -125,19 +125,22 @@ async def site(
             options=SagaOptions(),
             feed=feed,
         )
-        yield Site(
+        yield SiteContext(
             template=template,
             feed=feed,
             state_folder=tmp_path,
-            access=AccessControl({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
+            access=AccessControl(
+                {token_hash(TOKEN): AuthenticatedUser(name="owner", role=UserRole.OPERATOR)},
+                RequestQuotas(per_minute=10**6),
+            ),
             secret=uuid.uuid4().hex,
-            sign_ins=stack.enter_context(closing(SignIns(tmp_path / LOG_FILE))),
+            sign_ins=stack.enter_context(closing(BrowserSessionStore(tmp_path / LOG_FILE))),
             simulator=await stack.enter_async_context(aclosing(WorldSimulator(world.url))),
             hosts=frozenset({"127.0.0.1"}),
         )
 
 
 @pytest.fixture
-async def served(site: Site, world: WorldUnderTest) -> AsyncGenerator[Served]:
+async def served(site: SiteContext, world: WorldUnderTest) -> AsyncGenerator[Served]:
     async with serve(site) as url:
         yield Served(url, site, world)

@@ -12,7 +12,7 @@ from pydantic import JsonValue
 
 from countermand import Countermand, Policy
 from countermand.agents import ServedGraph
-from countermand.agents.chat.session_state import TurnTicket
+from countermand.agents.chat.session_state import AcceptedTurn
 from tests.support.servers.callers import EVERYONE, access_for, bearer
 from tests.support.servers.web_servers import Served, serve, with_policy
 
@@ -49,7 +49,7 @@ class Shop:
 
     async def turn_of(self, answer: httpx2.Response, *, wait: bool = True) -> str:
         assert answer.is_success, answer.text
-        ticket = TurnTicket.model_validate(answer.json())
+        ticket = AcceptedTurn.model_validate(answer.json())
         if wait:
             await replace(self.served.site.template, session=ticket.saga_id.partition("/")[0]).result(ticket)
         return ticket.saga_id

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from datetime import timedelta
 
-from countermand import Execution, Frozen, PlannedStep, Toolset
+from countermand import Execution, FrozenModel, PlannedStep, Toolset
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.providers import pauses
 from tests.support.sql.shop import DATABASE
@@ -14,7 +14,7 @@ CREATE TABLE cards (id int PRIMARY KEY, account int, FOREIGN KEY (account) REFER
 """
 
 
-class Posting(Frozen):
+class Posting(FrozenModel):
     account: int
     amount: int
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from sqlalchemy import create_engine, inspect
 
-from countermand import Undone
+from countermand import UndoResult
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.keys import step_context
 from tests.support.sql.shop import DATABASE, Nothing
@@ -48,7 +48,7 @@ class OtherProgram:
             }
 
 
-async def call(write: Write, harmless: Sequence[str] = ()) -> Callable[[], Awaitable[Undone]]:
+async def call(write: Write, harmless: Sequence[str] = ()) -> Callable[[], Awaitable[UndoResult]]:
     """Run a function as a tool, and return its undo."""
 
     @sql_tool(DATABASE, cost="free", harmless=harmless)

@@ -24,9 +24,9 @@ from sqlalchemy import (
 )
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.options import Execution
+from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.tools.sql import Database, Rows, sql_tool
 
 DATABASE = Database("SQL_SHOP_DATABASE")
@@ -79,7 +79,7 @@ def fill(url: str) -> None:
     engine.dispose()
 
 
-class Sell(Frozen):
+class Sell(FrozenModel):
     """Sell an item."""
 
     order_no: int
@@ -87,32 +87,32 @@ class Sell(Frozen):
     quantity: int = Field(default=1, ge=1)
 
 
-class Sold(Frozen):
+class Sold(FrozenModel):
     """What is left."""
 
     stock: int
 
 
-class Rework(Frozen):
+class Rework(FrozenModel):
     """Change everything about an item."""
 
     id: int
 
 
-class Item(Frozen):
+class Item(FrozenModel):
     """An item."""
 
     id: int
     name: str
 
 
-class Stock(Frozen):
+class Stock(FrozenModel):
     """All items in stock."""
 
     stock: dict[str, int]
 
 
-class Nothing(Frozen):
+class Nothing(FrozenModel):
     """No arguments."""
 
 

@@ -25,7 +25,7 @@ from temporalio.bridge.proto.activity_result import Failure as Failed
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.history.requests import SEARCH_ATTRIBUTES
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from tests.support.temporal.history import WorkflowTask
 from tests.support.temporal.workers import PolledActivity, TaskFailed, TaskQueues

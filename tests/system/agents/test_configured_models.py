@@ -12,8 +12,8 @@ from langchain_core.callbacks import UsageMetadataCallbackHandler
 from langchain_core.language_models import BaseChatModel
 from temporalio.client import Client
 
-from countermand.agents.chat.session_state import Say
-from countermand.saga.model.usage import ModelCost
+from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.saga.model.model_budgets import ModelCost
 from tests.support.models.own_team import chat_with
 from tests.support.models.signing_providers import SigningProviders, serve_signing_providers, signature_of
 
@@ -80,7 +80,9 @@ async def test_files_reach_the_model_but_not_the_conversations_histories(
     files = {"scan.png": bytes(range(256)) * 9_000, "bill.pdf": b"%PDF-1.7", "note.txt": b"card 4242 4242 4242 4242"}
     async with chat_with(temporal_local, model_of(provider, server)) as talk:
         attachments = tuple([await talk.chat.attach(name, content) for name, content in files.items()])
-        turn = await talk.chat.result(await talk.chat.say(Say(turn_id="1", text="Look", attachments=attachments)))
+        turn = await talk.chat.result(
+            await talk.chat.say(SendMessageRequest(turn_id="1", text="Look", attachments=attachments))
+        )
         await talk.say("And now?")
 
     assert len(server.requests) == 3

@@ -14,9 +14,9 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.chat.client import Chat
+from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.session_state import Say
+from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.saga.recovery.janitor import Janitor
@@ -61,7 +61,7 @@ async def test_another_process_finishes_a_killed_turn_and_continues_the_chat(
 async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "trips.csv").write_text("id,text\na,flight\nb,hotel car\n")
 
-    ran = await commands.run("swarm", "run", "trips.csv", "--graph", "travel", "--json")
+    ran = await commands.run("batch", "run", "trips.csv", "--graph", "travel", "--json")
 
     *lines, summary = map(json.loads, ran.out.splitlines())
     endings = {line["id"]: line["ending"] for line in lines}
@@ -75,19 +75,19 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", "0")
     (tmp_path / "stopped.csv").write_text("text\nflight stop hotel\n")
 
-    stopped = await commands.run("swarm", "run", "stopped.csv")
+    stopped = await commands.run("batch", "run", "stopped.csv")
     assert (stopped.code, booked(tmp_path)) == (128 + signal.SIGINT, ["flight"])
     assert "is paused, and starts no more lines" in stopped.err
 
     (tmp_path / "more.csv").write_text("what;who\n" + "taxi;Ada\n" * 7)
-    planned = await commands.run("swarm", "run", "more.csv", "--prompt", "{what}", "--dry-run", "--json")
+    planned = await commands.run("batch", "run", "more.csv", "--prompt", "{what}", "--dry-run", "--json")
     *sample, summary = map(json.loads, planned.out.splitlines())
     assert [(line["number"], line["plan"][0]["tool"]) for line in sample] == [(2, "book"), (5, "book"), (8, "book")]
     # Nor has it continued the batch that was stopped.
     assert (planned.code, summary["requests"], booked(tmp_path)) == (0, 7, ["flight"])
     assert ((await commands.run("chat", "--dry-run", "-m", "taxi")).code, booked(tmp_path)) == (0, ["flight"])
 
-    assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
+    assert ((await commands.run("batch", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 
 async def test_commands_say_that_a_cancelled_line_needs_a_worker(
@@ -96,25 +96,25 @@ async def test_commands_say_that_a_cancelled_line_needs_a_worker(
     monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", "0")
     (tmp_path / "stopped.csv").write_text("id,text\nfirst,flight stop hotel\nsecond,taxi\n")
     batch = uuid.uuid4().hex
-    await commands.run("swarm", "run", "stopped.csv", "--batch", batch, "--concurrency", "1", "--graph", "travel")
+    await commands.run("batch", "run", "stopped.csv", "--batch", batch, "--concurrency", "1", "--graph", "travel")
     project = (tmp_path / "langgraph.json").rename(tmp_path / "hidden.json")
 
-    cancelled = await commands.run("swarm", "cancel", batch)
-    status = await commands.run("swarm", "status", batch)
+    cancelled = await commands.run("batch", "cancel", batch)
+    status = await commands.run("batch", "status", batch)
 
     assert (cancelled.code, "no worker serves" in cancelled.err, booked(tmp_path)) == (7, True, ["flight"])
     assert status.code == 7
-    for expected in ("1 running line will be undone", "No worker serves", f"swarm resume {batch} --graph travel"):
+    for expected in ("1 running line will be undone", "No worker serves", f"batch resume {batch} --graph travel"):
         assert expected in status.out
 
     project.rename(tmp_path / "langgraph.json")
-    assert ((await commands.run("swarm", "cancel", batch)).code, booked(tmp_path)) == (3, [])
+    assert ((await commands.run("batch", "cancel", batch)).code, booked(tmp_path)) == (3, [])
 
 
 async def test_a_dry_run_estimates_nothing_from_a_line_that_would_wait(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "trips.csv").write_text("text\nflight more\n")
 
-    planned = await commands.run("swarm", "run", "trips.csv", "--dry-run")
+    planned = await commands.run("batch", "run", "trips.csv", "--dry-run")
 
     assert "a dry run waits for no answer" in planned.out
     assert (planned.code, "No estimate" in planned.out, booked(tmp_path)) == (3, True, [])
@@ -123,10 +123,10 @@ async def test_a_dry_run_estimates_nothing_from_a_line_that_would_wait(commands:
 async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "trips.csv").write_text("text\nflight car\n")
     batch = uuid.uuid4().hex
-    first = await commands.run("swarm", "run", "trips.csv", "--batch", batch)
+    first = await commands.run("batch", "run", "trips.csv", "--batch", batch)
     (tmp_path / "app.py").write_text((tmp_path / "app.py").read_text().replace('"car"', '"yacht"'))
 
-    retried = await commands.run("swarm", "resume", batch, "--retry-failed")
+    retried = await commands.run("batch", "resume", batch, "--retry-failed")
 
     assert first.err == (
         f"batch {batch}\n1 of 1 ended, 0 running, 0 committed, 1 compensated\n  1 line failed at book: no cars left\n"
@@ -187,8 +187,8 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
 
     async with started(commands, "worker", "--build-id", "v1") as (_, ready):
         graph = ServedGraph(name="app.agent", lease=timedelta(seconds=10), task_queue=ready["serving"])
-        chat = Chat(client=temporal_local, task_queue=ready["serving"], session=queue, graph=graph)
-        await chat.say(Say(text="more"))
+        chat = ChatClient(client=temporal_local, task_queue=ready["serving"], session=queue, graph=graph)
+        await chat.say(SendMessageRequest(text="more"))
         await until(questions)
     async with started(commands, "worker"):
         assert (await commands.run("upgrade", "activate", "--wait", "30")).code == 0

@@ -19,7 +19,7 @@ from temporalio.client import Client
 
 from countermand import Countermand, SagaRolledBack, SagaState
 from countermand.operations import settled
-from countermand.saga.driven.messages import Ended
+from countermand.saga.workflows.messages import TransactionResult
 from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.audit.audited_sagas import entries_of, in_the_log
@@ -86,7 +86,7 @@ def _things(folder: Path, pattern: str) -> list[str]:
 async def _judge(client: Client, case: Case, folder: Path) -> str:
     states: set[SagaState] = set()
     async for saga in client.list_workflows(f"SagaUser = '{case.name}' AND WorkflowType = 'ApplicationSaga'"):
-        ended: Ended = await client.get_workflow_handle(saga.id, result_type=Ended).result()
+        ended: TransactionResult = await client.get_workflow_handle(saga.id, result_type=TransactionResult).result()
         states.add((await settled(client, ended.report)).state)
     booked, made = _things(folder, "*.booked"), _things(folder, "*.booked*")
     if case.tool == "bare" and case.moment in {"begun", "landed"}:
@@ -205,7 +205,7 @@ async def test_another_process_undoes_for_the_right_tenant(temporal_local: Clien
         *saga_ids, late = (await output.read()).decode().splitlines()
 
     async with _module(settings, "countermand", "worker", f"{forking_app.__name__}:sagas"):
-        handles = (temporal_local.get_workflow_handle(saga_id, result_type=Ended) for saga_id in saga_ids)
+        handles = (temporal_local.get_workflow_handle(saga_id, result_type=TransactionResult) for saga_id in saga_ids)
         states = [(await handle.result()).report.state for handle in handles]
 
     assert "connect only after the fork" in late

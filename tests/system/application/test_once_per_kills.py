@@ -11,8 +11,8 @@ from temporalio.client import Client
 
 from countermand import Countermand, SagaState
 from countermand.operations import settled
-from countermand.saga.driven.messages import Ended
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.temporal_queries import if_found
+from countermand.saga.workflows.messages import TransactionResult
 from tests.support.own_graphs import settings_for
 from tests.system.application import refunding_app
 
@@ -32,7 +32,8 @@ def _files(folder: Path, order: int, kind: str) -> list[Path]:
 
 async def _judge(client: Client, folder: Path, order: int) -> str:
     sagas = [
-        client.get_workflow_handle(saga.name.split(".")[1], result_type=Ended) for saga in _files(folder, order, "saga")
+        client.get_workflow_handle(saga.name.split(".")[1], result_type=TransactionResult)
+        for saga in _files(folder, order, "saga")
     ]
     reports = [await settled(client, ended.report) for saga in sagas if (ended := await if_found(saga.result()))]
     refunds, states = _files(folder, order, "refunded"), {report.state for report in reports}

@@ -216,7 +216,7 @@ async def test_a_restored_database_stops_the_application_until_the_restore_is_de
 
     assert "is committed in Temporal and missing from the log" in (await old.commands.run("audit", "verify")).out
     async with old.running("finish") as outcomes:
-        assert all(outcome.startswith("LogBehind") for outcome in outcomes.values()), outcomes
+        assert all(outcome.startswith("AuditLogRewound") for outcome in outcomes.values()), outcomes
     assert old.booked == BEFORE
 
     declared = json.loads((await old.commands.run("admin", "restore", "--json")).out)

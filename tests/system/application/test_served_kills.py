@@ -18,7 +18,7 @@ from temporalio.client import Client
 from countermand import Countermand, Settings
 from countermand.agents import ServedGraph, TurnResult
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing import until
 from tests.support.own_graphs import settings_for
 from tests.system.application import batch_app, held_app
@@ -131,7 +131,7 @@ async def test_a_worker_that_exits_hands_its_runs_over(
     assert all(order.files("called") == ["flight", "hotel"] for order in orders.values()) or not drain
 
 
-async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
+async def test_restarting_all_workers_under_a_batch_rolls_back_no_line(
     temporal_local: Client, tmp_path: Path, full: bool
 ) -> None:
     name, settings = uuid.uuid4().hex, settings_for(temporal_local, tmp_path)

@@ -8,9 +8,9 @@ from typing import cast
 import pytest
 from redis.asyncio import Redis
 
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import CacheCounters, FeedEvent
 from countermand.testing.servers import until
 from tests.support.contexts import context
@@ -32,14 +32,14 @@ ACL = (
 """The permissions that docs/concepts/context-cache.md requires."""
 
 
-async def check_cache_and_feed(connection: Connection, session: str = "s1") -> None:
+async def check_cache_and_feed(connection: RedisConnection, session: str = "s1") -> None:
     base = context(session=session)
     assert connection.status.last_error is None
     assert await ContextCache(connection).put(base.ref, base)
     reader = ContextCache(connection)
     assert await reader.get(base.ref) == base
     assert reader.counters() == CacheCounters(hits_redis=1)
-    feed = Feed(connection)
+    feed = SessionFeed(connection)
     id_ = await feed.append(session, "step", {"n": 1})
     event = FeedEvent(id=id_ or "", kind="step", data={"n": 1})
     assert await feed.read(session) == (event,)
@@ -62,14 +62,14 @@ def redis(program: str, tmp_path: Path) -> Generator[RedisServer]:
 
 
 async def test_the_oldest_and_the_newest_server_work(redis: RedisServer) -> None:
-    async with Connection(redis.url, PATIENT) as connection:
+    async with RedisConnection(redis.url, PATIENT) as connection:
         await check_cache_and_feed(connection)
 
 
 async def test_a_unix_socket_works(tmp_path: Path) -> None:
     socket = tmp_path / "redis.sock"
     with RedisServer(valkey_program(), tmp_path, ["--unixsocket", str(socket)]):
-        async with Connection(f"unix://{socket}", PATIENT) as connection:
+        async with RedisConnection(f"unix://{socket}", PATIENT) as connection:
             await check_cache_and_feed(connection)
 
 
@@ -91,7 +91,7 @@ def secured(tmp_path: Path) -> Generator[tuple[int, Path]]:
 async def test_the_cache_works_over_tls_with_least_privileges(secured: tuple[int, Path]) -> None:
     port, certificate = secured
     url = f"rediss://worker:pass%3Aw%40rd@{HOST}:{port}/0?ssl_ca_certs={certificate}"
-    async with Connection(url, PATIENT) as connection:
+    async with RedisConnection(url, PATIENT) as connection:
         await check_cache_and_feed(connection)
         with pytest.raises(Exception, match="no permissions"):
             await connection.redis.flushall()
@@ -100,7 +100,7 @@ async def test_the_cache_works_over_tls_with_least_privileges(secured: tuple[int
 async def test_a_wrong_password_is_a_miss_and_appears_in_the_status(secured: tuple[int, Path]) -> None:
     port, certificate = secured
     url = f"rediss://worker:wrong@{HOST}:{port}/0?ssl_ca_certs={certificate}"
-    async with Connection(url, PATIENT) as connection:
+    async with RedisConnection(url, PATIENT) as connection:
         assert await ContextCache(connection).get(context().ref) is None
         assert connection.status.circuit == "open"
         assert connection.status.last_error == (
@@ -110,7 +110,7 @@ async def test_a_wrong_password_is_a_miss_and_appears_in_the_status(secured: tup
 
 async def test_an_untrusted_certificate_is_rejected(secured: tuple[int, Path]) -> None:
     port, _ = secured
-    async with Connection(f"rediss://worker:pass%3Aw%40rd@{HOST}:{port}", PATIENT) as connection:
+    async with RedisConnection(f"rediss://worker:pass%3Aw%40rd@{HOST}:{port}", PATIENT) as connection:
         assert connection.status.circuit == "open"
         assert "certificate verify failed" in (connection.status.last_error or "")
 
@@ -121,7 +121,7 @@ async def test_sentinel_resolves_the_master(program: str, redis: RedisServer, tm
     options = ["--sentinel"]
     with RedisServer(program, tmp_path, options, config=config) as sentinel:
         hosts = f"{HOST}:{free_port()},{HOST}:{sentinel.port}"
-        async with Connection(f"redis+sentinel://{hosts}/orders/3", PATIENT) as connection:
+        async with RedisConnection(f"redis+sentinel://{hosts}/orders/3", PATIENT) as connection:
             await check_cache_and_feed(connection)
     async with Redis(port=redis.port, db=3) as third:
         assert await third.exists("cm:{default/s1}:ctx") == 1
@@ -158,7 +158,7 @@ async def cluster(program: str, tmp_path: Path) -> AsyncGenerator[list[RedisServ
 
 async def test_a_cluster_of_three_keeps_each_session_on_one_node(cluster: list[RedisServer]) -> None:
     url = "redis+cluster://" + ",".join(f"{HOST}:{node.port}" for node in cluster)
-    async with Connection(url, PATIENT) as connection:
+    async with RedisConnection(url, PATIENT) as connection:
         for number in range(12):
             await check_cache_and_feed(connection, f"s{number}")
     held: list[int] = []
@@ -186,11 +186,11 @@ async def test_a_cluster_of_three_keeps_each_session_on_one_node(cluster: list[R
 )
 def test_an_invalid_url_is_a_one_line_error(url: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
-        Connection(url)
+        RedisConnection(url)
 
 
 @pytest.mark.parametrize("url", ["http://u:secret@h", "redis+sentinel://u:secret@h", "redis+cluster://u:secret@h:x"])
 def test_the_error_does_not_contain_the_password(url: str) -> None:
     with pytest.raises(ValueError, match="redis_url") as caught:
-        Connection(url)
+        RedisConnection(url)
     assert "secret" not in str(caught.value)

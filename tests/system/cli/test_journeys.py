@@ -1,4 +1,4 @@
-"""Chat, swarm and replay from the command line to the providers' ledger."""
+"""Chat, batch and replay from the command line to the providers' ledger."""
 
 import asyncio
 import json
@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.agents.swarm.report import SwarmReport
-from countermand.cache.connection import Connection
+from countermand.agents.batch.report import BatchReport
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
+from countermand.cache.session_feed import SessionFeed
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
@@ -37,9 +37,9 @@ async def commands(temporal_local: Client, providers: WorldUnderTest, tmp_path: 
     state, queue = tmp_path / "state", f"journey-{uuid.uuid4().hex[:12]}"
     create_development_key(state)
     with RedisServer(valkey_program(), tmp_path) as valkey, closing(AuditLog.in_folder(state)) as log:
-        async with Connection(valkey.url) as redis:
+        async with RedisConnection(valkey.url) as redis:
             config = temporal_local.config()
-            config["plugins"] = [CountermandPlugin(DEMO, cache=ContextCache(redis), feed=Feed(redis), audit=log)]
+            config["plugins"] = [CountermandPlugin(DEMO, cache=ContextCache(redis), feed=SessionFeed(redis), audit=log)]
             variables = {
                 "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
                 "COUNTERMAND_ACCEPT_PLAIN_PAYLOADS": "true",
@@ -77,13 +77,13 @@ async def test_a_failed_order_is_undone(commands: Commands, world: WorldUnderTes
     assert await world.operations() == ["inventory.reserve", "payments.authorize", "payments.void", "inventory.release"]
 
 
-async def test_a_swarm_charges_only_its_committed_lines(commands: Commands, world: WorldUnderTest) -> None:
+async def test_a_batch_charges_only_its_committed_lines(commands: Commands, world: WorldUnderTest) -> None:
     lines = [json.dumps({"id": card, "text": f"{ORDER}, card tok_{card}"}) for card in ("visa", "decline")]
 
-    swarm = await commands.run("swarm", "run", "-", "--batch", "cards", piped="\n".join(lines))
-    report = SwarmReport.model_validate_json((await commands.run("swarm", "report", "cards")).out)
+    batch = await commands.run("batch", "run", "-", "--batch", "cards", piped="\n".join(lines))
+    report = BatchReport.model_validate_json((await commands.run("batch", "report", "cards")).out)
 
-    assert swarm.code == 3
+    assert batch.code == 3
     assert [line.state for line in report.lines] == ["committed", "compensated"]
     captured = [entry.amount for entry in await world.ledger() if entry.operation == "payments.capture"]
     assert captured == [report.total.taken["usd"]] == [18_500]
@@ -94,10 +94,10 @@ async def test_the_summary_of_a_batch_names_its_causes(commands: Commands, world
     cards = {"a": "decline", "b": "visa", "c": "visa"}
     lines = [json.dumps({"id": name, "text": f"{ORDER}, card tok_{card}"}) for name, card in cards.items()]
 
-    ran = await commands.run("swarm", "run", "-", "--batch", "causes", piped="\n".join(lines))
-    again = await commands.run("swarm", "run", "-", "--batch", "causes", "--json", piped="\n".join(lines))
-    status = await commands.run("swarm", "status", "causes")
-    as_json = await commands.run("swarm", "status", "causes", "--json")
+    ran = await commands.run("batch", "run", "-", "--batch", "causes", piped="\n".join(lines))
+    again = await commands.run("batch", "run", "-", "--batch", "causes", "--json", piped="\n".join(lines))
+    status = await commands.run("batch", "status", "causes")
+    as_json = await commands.run("batch", "status", "causes", "--json")
 
     summary, first, second = ran.err.splitlines()[-3:]
     assert "3 compensated" in summary

@@ -9,7 +9,7 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.runtime.worker import build_worker
-from countermand.saga.recovery.reconcile import Reconciliation
+from countermand.saga.recovery.reconcile import ReconciliationReport
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
@@ -91,5 +91,5 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
     assert (code, repaired) == (4, 4)
     found = parsed(out)
     assert found.pop("repairs") is None
-    assert [one.key for one in Reconciliation.model_validate(found).findings] == ["nobody:2"]
+    assert [one.key for one in ReconciliationReport.model_validate(found).findings] == ["nobody:2"]
     assert "held for an operator: countermand saga show nobody" in report

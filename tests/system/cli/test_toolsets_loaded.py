@@ -11,7 +11,7 @@ from temporalio.client import Client
 from countermand import PlannedStep, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.runs import all_steps
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -76,7 +76,7 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
         terminated = await pay(env, "eve", NO_SUCH)
 
         async def paid() -> bool:
-            return any(step.outcome is Outcome.DONE for step in await all_steps(client, terminated))
+            return any(step.outcome is CallOutcome.DONE for step in await all_steps(client, terminated))
 
         await until(paid)
         await client.get_workflow_handle(terminated).terminate("a test")

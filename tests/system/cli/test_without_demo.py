@@ -31,7 +31,7 @@ def commands(python: str, tmp_path: Path) -> Commands:
 
 
 @pytest.mark.sampled(every=3)
-@pytest.mark.parametrize("command", ["chat", "web", "swarm run -"])
+@pytest.mark.parametrize("command", ["chat", "web", "batch run -"])
 async def test_a_command_without_an_agent_says_how_to_name_a_graph(commands: Commands, command: str) -> None:
     ran = await commands.run(*command.split())
 

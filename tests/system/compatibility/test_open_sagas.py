@@ -7,7 +7,7 @@ import pytest
 from langgraph.types import Command
 
 from countermand import SagaRolledBack
-from countermand.operations import Choice, Decision, decide
+from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.testing import until
 from tests.integration.compatibility.deployment import (
     TEMPORAL_FILE,
@@ -62,7 +62,9 @@ async def test_a_rollback_that_had_stopped_halfway_is_finished_in_order(travel: 
     expected = [undo_of("cabin"), undo_of("boat")]
     AGENCY.cancellations.clear()
 
-    await decide(await travel.sagas.client(), saga_id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    await decide(
+        await travel.sagas.client(), saga_id, ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace")
+    )
 
     async def is_compensated() -> bool:
         return (await travel.sagas.areport(saga_id)).state == "compensated"

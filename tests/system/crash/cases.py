@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Iterator
 from enum import StrEnum
 
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 
 
 class Order(StrEnum):
@@ -81,7 +81,7 @@ _SAMPLED_PHASE = {
 }
 
 
-class Case(Frozen):
+class Case(FrozenModel):
     """A disruption of an order that is held at one point of a step."""
 
     plan: Order

@@ -11,12 +11,12 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand import Plan, SagaReport
 from countermand.agents import ServedGraph
-from countermand.agents.chat.graph_state import describe_graph
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.serving.graph_state import describe_graph
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
-from countermand.saga.transaction import STATUS
+from countermand.saga.workflows.user_workflow import STATUS
 from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
 from order_desk.toolset import DEMO

@@ -2,10 +2,10 @@
 
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.ids import RECOVER, RESIDUALS
 from countermand.saga.model.reports import SagaState
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
 from order_desk.toolset import DEMO
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry

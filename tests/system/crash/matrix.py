@@ -9,7 +9,7 @@ from itertools import groupby
 from random import Random
 
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import FrozenModel
 from countermand.testing.servers import until
 from tests.system.crash.cases import SINGLE_ORDER, Case
 from tests.system.crash.disruptions import disrupt_all, disrupt_one
@@ -25,7 +25,7 @@ BOUND_S = 90.0
 """I10: seconds within which every saga of a batch must end once the faults are removed."""
 
 
-class Verdict(Frozen):
+class Verdict(FrozenModel):
     """The result of a case; ``seconds`` from the disruption to the end of the saga."""
 
     plan: str

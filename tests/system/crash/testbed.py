@@ -13,8 +13,8 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.runtime.embedded import servers
-from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.runtime.embedded.servers import Server, run_servers
+from countermand.runtime.embedded.endpoints import ServerEndpoints
+from countermand.runtime.embedded.servers import EmbeddedServer, run_servers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
@@ -33,9 +33,9 @@ JANITOR_EVERY = timedelta(seconds=1)
 class CrashTestbed:
     """The running servers. The worker reaches Temporal, the world and Redis only through proxies."""
 
-    temporal: Server
-    world_server: Server
-    worker: Server
+    temporal: EmbeddedServer
+    world_server: EmbeddedServer
+    worker: EmbeddedServer
     to_temporal: TcpProxy
     to_world: TcpProxy
     to_redis: TcpProxy
@@ -44,14 +44,14 @@ class CrashTestbed:
     task_queue: str
     group: int
 
-    async def start(self, *started: Server) -> None:
+    async def start(self, *started: EmbeddedServer) -> None:
         """Start servers and wait until they are healthy."""
         for server in started:
             await server.start(self.group)
         for server in started:
             await server.wait_healthy()
 
-    async def kill(self, *killed: Server) -> None:
+    async def kill(self, *killed: EmbeddedServer) -> None:
         """Send SIGKILL to servers."""
         for server in killed:
             _signal(server, signal.SIGKILL)
@@ -80,7 +80,7 @@ async def elapse(seconds: float) -> None:
     await until(over, within=timedelta(seconds=seconds + 30))
 
 
-def _signal(server: Server, sign: signal.Signals) -> None:
+def _signal(server: EmbeddedServer, sign: signal.Signals) -> None:
     assert server.process is not None
     server.process.send_signal(sign)
 
@@ -93,7 +93,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     )
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)
-    ports = servers.Ports().with_free_ports()
+    ports = servers.ServerPorts().with_free_ports()
     direct = servers.endpoints_of(settings, ports)
     temporal = servers.temporal(settings, ports, folder)
     world, valkey = servers.world(ports, folder), servers.valkey(ports, folder)
@@ -111,7 +111,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
         to_temporal = await stack.enter_async_context(tcp_proxy(ports.temporal))
         to_world = await stack.enter_async_context(tcp_proxy(ports.world))
         to_redis = await stack.enter_async_context(tcp_proxy(ports.redis))
-        proxied = Endpoints.model_validate(
+        proxied = ServerEndpoints.model_validate(
             {
                 **direct.model_dump(),
                 "temporal_host": f"127.0.0.1:{to_temporal.port}",

@@ -3,8 +3,8 @@
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.tool import Declared
-from countermand.saga.model.types import Effect, ProbeAnswer, Probed
+from countermand.saga.model.tool_spec import DeclaredTool
+from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult
 from order_desk.inventory import quote_order
 from order_desk.testing import WorldUnderTest
 from order_desk.toolset import DEMO
@@ -39,7 +39,7 @@ def test_every_tool_with_an_effect_is_tested() -> None:
     # Other tests load more toolsets into this process.
     ours = list(DEMO.values())
 
-    effects = {tool.name for tool in ours if tool.effect is not Effect.READ}
+    effects = {tool.name for tool in ours if tool.effect is not EffectKind.READ}
     # test_after_sales.py has the tools without keys.
     assert effects - {"open_ticket", "schedule_backups"} == {
         tool.declaration.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE
@@ -48,7 +48,7 @@ def test_every_tool_with_an_effect_is_tested() -> None:
 
 @each_effect
 async def test_a_duplicate_call_has_one_effect_and_the_same_result(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
 
@@ -61,32 +61,32 @@ async def test_a_duplicate_call_has_one_effect_and_the_same_result(
 
 @each_effect
 async def test_the_probe_reports_not_landed_then_landed_with_the_result(
-    tool: Declared, operation: str, arguments: Arguments
+    tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
-    assert await probe(tool, step(9), args) == Probed(ProbeAnswer.NOT_LANDED)
+    assert await probe(tool, step(9), args) == ProbeResult(ProbeAnswer.NOT_LANDED)
 
     result = await forward(tool, step(9), args)
 
-    assert await probe(tool, step(9), args) == Probed(ProbeAnswer.LANDED, result), operation
+    assert await probe(tool, step(9), args) == ProbeResult(ProbeAnswer.LANDED, result), operation
 
 
 @each_effect
 async def test_the_probe_reports_unknown_after_a_500_during_execution(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await world.fault(operation, "http_500", effect="after")
     with pytest.raises(ToolUnavailable):
         await forward(tool, step(9), args)
 
-    assert await probe(tool, step(9), args) == Probed(ProbeAnswer.UNKNOWN)
+    assert await probe(tool, step(9), args) == ProbeResult(ProbeAnswer.UNKNOWN)
 
 
 @each_compensable
 @pytest.mark.parametrize("known", [True, False])
 async def test_an_undo_restores_the_previous_state_and_a_second_one_changes_nothing(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, *, known: bool
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments, *, known: bool
 ) -> None:
     args = await arguments()
     before = await world.active_effects()
@@ -106,7 +106,7 @@ async def test_an_undo_restores_the_previous_state_and_a_second_one_changes_noth
 
 @each_compensable
 async def test_an_undo_before_the_call_is_a_no_op_and_the_late_call_is_refused(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
 
@@ -120,7 +120,7 @@ async def test_an_undo_before_the_call_is_a_no_op_and_the_late_call_is_refused(
 
 @each_compensable
 async def test_a_call_after_its_undo_is_refused(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await forward(tool, step(9), args)
@@ -135,7 +135,7 @@ async def test_a_call_after_its_undo_is_refused(
 
 @each_compensable
 async def test_a_retried_undo_reports_the_original_outcome(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await forward(tool, step(9), args)
@@ -160,7 +160,7 @@ async def test_a_retried_undo_reports_the_original_outcome(
 @pytest.mark.parametrize("kind", ["http_500", "http_502", "http_503", "http_429", "drop", "reset"])
 @pytest.mark.parametrize("effect", ["before", "after"])
 async def test_a_call_that_may_have_had_an_effect_is_unavailable_and_never_refused(  # noqa: PLR0917 - a grid of cases
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, kind: str, effect: str
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments, kind: str, effect: str
 ) -> None:
     args = await arguments()
     await world.fault(operation, kind, effect=effect)
@@ -173,7 +173,7 @@ async def test_a_call_that_may_have_had_an_effect_is_unavailable_and_never_refus
 @each_effect
 @pytest.mark.parametrize("kind", ["decline", "http_400", "http_404", "http_422"])
 async def test_a_refusal_is_trusted_only_if_the_provider_recorded_no_effect(
-    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, kind: str
+    world: WorldUnderTest, tool: DeclaredTool, operation: str, arguments: Arguments, kind: str
 ) -> None:
     args = await arguments()
     await world.fault(operation, kind, effect="before", times=1)

@@ -21,7 +21,7 @@ def commands(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Co
     folder = tmp_path_factory.mktemp("e2e")
     prices = folder / "prices.yaml"
     prices.write_text("openai:gpt-local: {input: 1.25, output: 10}\n")
-    # At its low priority, the swarms' worker would starve alongside other tests. runtime/embedded tests the priority.
+    # At its low priority, the batches' worker would starve alongside other tests. runtime/embedded tests the priority.
     (folder / "nice").write_text('#!/bin/sh\nshift 2\nexec "$@"\n')
     (folder / "nice").chmod(0o700)
     environment = {

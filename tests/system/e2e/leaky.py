@@ -2,23 +2,23 @@
 
 import os
 
-from countermand.saga.model.options import Execution
+from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import read_only
+from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.tools.decorators import read_only
 from order_desk.toolset import DEMO
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"
 
 
-class Customer(Frozen):
+class Customer(FrozenModel):
     """The owner of the card."""
 
     email: str
 
 
-class CardOnFile(Frozen):
+class CardOnFile(FrozenModel):
     """The provider's token of a card."""
 
     reference: str

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from countermand import SagaState
-from countermand.agents.chat.ending import Ending
-from countermand.agents.chat.session import ChatSession
 from countermand.agents.chat.session_state import MAX_TEXT
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.cli import main
 from countermand.runtime.client import connect
@@ -33,7 +33,7 @@ def turn_of(ran: CommandResult) -> TurnResult:
     (line,) = ran.out.splitlines()
     fields = json.loads(line)
     text, ending = fields.pop("text"), fields.pop("ending")
-    restored = {"no_effect": ending == Ending.NO_EFFECT, "messages": [{"type": "ai", "content": text}]}
+    restored = {"no_effect": ending == TurnOutcome.NO_EFFECT, "messages": [{"type": "ai", "content": text}]}
     return TurnResult.model_validate({**fields, **restored})
 
 
@@ -56,7 +56,7 @@ async def test_an_order_commits_with_all_its_effects(commands: Commands, embedde
     state = State.model_validate_json((await commands.run("world", "state", "--json")).out)
 
     turn = turn_of(ran)
-    assert (ran.code, ran.err, turn.ending) == (0, "", Ending.COMMITTED)
+    assert (ran.code, ran.err, turn.ending) == (0, "", TurnOutcome.COMMITTED)
     assert [payment.amount_captured for payment in state.payments.payments] == [18500]
     assert kinds(state) == sorted(EFFECTS)
     assert before - stock(state) == 1
@@ -122,7 +122,7 @@ async def test_a_models_invalid_calls_are_refused_and_have_no_effect(
     ran = await order(commands, "--model", model)
 
     turn = turn_of(ran)
-    assert (ran.code, turn.ending, turn.text, turn.saga.steps) == (3, Ending.COMPENSATED, "I give up.", ())
+    assert (ran.code, turn.ending, turn.text, turn.saga.steps) == (3, TurnOutcome.COMPENSATED, "I give up.", ())
     assert await embedded_world.ledger() == []
 
 

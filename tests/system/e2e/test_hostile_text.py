@@ -40,8 +40,8 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "saga", "show", HOSTILE
         yield "saga", "revoke", HOSTILE, *more
         yield "saga", "resolve", HOSTILE, "1", "--give-up", "--reason", HOSTILE, *more
-        yield "swarm", "run", str(folder / "batch.jsonl"), "--batch", name, "--model", model, *more
-        yield "swarm", "status", HOSTILE, *more
+        yield "batch", "run", str(folder / "batch.jsonl"), "--batch", name, "--model", model, *more
+        yield "batch", "status", HOSTILE, *more
         yield "approvals", "grant", HOSTILE, "--by", "me", *more
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
         yield "audit", "show", HOSTILE, *more
@@ -51,7 +51,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
     yield "replay", "record", HOSTILE
     yield "replay", "run", HOSTILE
     for form in ("json", "html", "csv"):
-        yield "swarm", "report", name, "--format", form
+        yield "batch", "report", name, "--format", form
     yield (HOSTILE,)
 
 
@@ -59,7 +59,7 @@ def may_show_it(name: str) -> Iterator[Words]:
     """Commands whose output may contain the text."""
     for more in ((), ("--json",)):
         for command in ("pause", "resume", "cancel"):
-            yield "swarm", command, name, *more
+            yield "batch", command, name, *more
         yield "saga", "list", *more
         yield "approvals", "list", *more
         yield "audit", "show", f"{name}/t1", *more

@@ -28,9 +28,9 @@ from countermand.cache.deltas import apply_delta
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
-from countermand.saga.storage.envelope import Envelope, Place
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation
 from countermand.servers.access.users import token_hash
-from countermand.servers.web.sagas import read_view
+from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from tests.support.commands import CommandResult, Commands, Running
@@ -158,7 +158,7 @@ async def redis_keys(url: str) -> dict[str, bytes]:
 
 async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
     """All checkpoints, decrypted. Raises for one that is not encrypted, which no search would reveal."""
-    envelope = Envelope(cipher=load_cipher(folder))
+    envelope = EnvelopeCodec(cipher=load_cipher(folder))
     assert envelope.cipher is not None
     with closing(sqlite3.connect(folder / "checkpoints.db")) as database:
         saved = database.execute(
@@ -169,12 +169,12 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
         for body, base, checkpoint, namespace, thread in saved:
             row = (checkpoint, namespace, thread)
             if base is None:
-                states[row] = envelope.open(body, Place("", "checkpoint", row))
+                states[row] = envelope.open(body, StorageLocation("", "checkpoint", row))
             else:
-                delta = envelope.open(body, Place("", "checkpoint", (base, *row)))
+                delta = envelope.open(body, StorageLocation("", "checkpoint", (base, *row)))
                 states[row] = apply_delta(delta, states[base, namespace, thread])
         writes = database.execute("SELECT body, checkpoint, namespace, path, place, task, thread FROM thread_writes")
-        written = [envelope.open(body, Place("", "task's write", tuple(key))) for body, *key in writes]
+        written = [envelope.open(body, StorageLocation("", "task's write", tuple(key))) for body, *key in writes]
     in_database = [*states.values(), *written]
     snapshots: list[Any] = []
     async with Redis.from_url(redis_url) as redis:
@@ -183,7 +183,9 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
             tenant, session = key.decode().removeprefix("cm:{").removesuffix("}:checkpoint").split("/")
             entry: Any = await redis.get(key)
             version, _, sealed = entry.partition(b"\n")
-            snapshots.append(json.loads(envelope.open(sealed, Place(tenant, "checkpoint", (session, int(version))))))
+            snapshots.append(
+                json.loads(envelope.open(sealed, StorageLocation(tenant, "checkpoint", (session, int(version)))))
+            )
     return {"database": b"".join(in_database), "redis": b"".join(base64.b64decode(one["data"]) for one in snapshots)}
 
 

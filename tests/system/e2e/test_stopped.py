@@ -162,12 +162,12 @@ async def exit_code_of(process: int) -> int:
     return os.waitstatus_to_exitcode(status)
 
 
-async def test_a_signal_stops_watching_a_swarm_but_not_the_swarm(
+async def test_a_signal_stops_watching_a_batch_but_not_the_batch(
     commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
     slow = await embedded_world.fault("dns.register", "slow", delay_s=2, times=1)
     batch = f"batch-{uuid.uuid4().hex[:12]}"
-    process = await commands.start("swarm", "run", "-", "--batch", batch, piped=json.dumps({"id": "a", "text": ORDER}))
+    process = await commands.start("batch", "run", "-", "--batch", batch, piped=json.dumps({"id": "a", "text": ORDER}))
     await until(lambda: embedded_world.fired(slow))
 
     process.send_signal(signal.SIGTERM)

@@ -16,7 +16,7 @@ from temporalio.worker import Replayer, Worker
 from countermand import SagaReport
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import SagaOptions
-from countermand.saga.model.tool import Declared
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.types import JsonObject
 from countermand.testing import until
 from examples import reference_article
@@ -131,7 +131,7 @@ async def test_a_cancelled_order_is_rolled_back_and_returns_a_result(
     ],
     ids=lambda given: getattr(given, "name", ""),
 )
-async def test_its_tools_fulfil_the_contract(tool: Declared, args: BaseModel, world: WorldUnderTest) -> None:
+async def test_its_tools_fulfil_the_contract(tool: DeclaredTool, args: BaseModel, world: WorldUnderTest) -> None:
     async def sample() -> BaseModel:
         # The example's DNS tool requires an unused host name.
         if isinstance(args, RegisterDomain):

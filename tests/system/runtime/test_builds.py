@@ -12,9 +12,10 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client
 
 from countermand import Countermand, SagaState
-from countermand.runtime.deployment import (
+from countermand.runtime.worker import build_worker
+from countermand.runtime.worker_versioning import (
     ANSWER_WITHIN,
-    Builds,
+    TaskQueueBuilds,
     activate,
     adopt,
     current_build,
@@ -22,7 +23,6 @@ from countermand.runtime.deployment import (
     read_builds,
     stand_by,
 )
-from countermand.runtime.worker import build_worker
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -92,7 +92,7 @@ async def test_the_workflows_of_a_build_without_workers_are_found_and_adopted(
 
             builds, moved = await asyncio.gather(read_builds(temporal_local, queue), adopt(temporal_local, queue))
 
-            assert (builds, moved) == (Builds(current="2", abandoned={"1": 1}), [saga.id])
+            assert (builds, moved) == (TaskQueueBuilds(current="2", abandoned={"1": 1}), [saga.id])
             assert (await saga.result()).state is SagaState.COMMITTED
     assert len(await world.active_effects()) == 2
 
@@ -133,8 +133,8 @@ async def test_a_worker_displaces_no_build_that_runs_and_none_that_has_replaced_
         await activate(temporal_local, queue, "1", wait=PATIENTLY)
         async with build_worker(temporal_local, task_queue=queue, deployment=deployment_of(queue, "2")):
             await stands_by_in_vain("2")
-            assert await read_builds(temporal_local, queue) == Builds(current="1")
+            assert await read_builds(temporal_local, queue) == TaskQueueBuilds(current="1")
             await activate(temporal_local, queue, "2")
         await stands_by_in_vain("1")
 
-        assert await read_builds(temporal_local, queue) == Builds(current="2", is_current_served=False)
+        assert await read_builds(temporal_local, queue) == TaskQueueBuilds(current="2", is_current_served=False)

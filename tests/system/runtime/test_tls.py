@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand.runtime.client import connect
-from countermand.runtime.embedded import Endpoints
+from countermand.runtime.embedded import ServerEndpoints
 from countermand.saga import TemporalUnreachable
 from tests.support.servers.certificates import write_certificate
 from tests.support.servers.tcp_proxy import tcp_proxy
@@ -19,7 +19,7 @@ from tests.support.servers.tcp_proxy import tcp_proxy
 class Secured:
     """A server that requires a client certificate; the variables that connect to it; and an unrelated certificate."""
 
-    endpoints: Endpoints
+    endpoints: ServerEndpoints
     variables: dict[str, str]
     unrelated: tuple[Path, Path]
 
@@ -37,7 +37,7 @@ async def secured(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Secu
     port = int(temporal_local.service_client.config.target_host.rpartition(":")[2])
     async with tcp_proxy(port, tls) as proxy:
         yield Secured(
-            Endpoints(
+            ServerEndpoints(
                 temporal_host=f"127.0.0.1:{proxy.port}",
                 namespace=temporal_local.namespace,
                 task_queue="q",
@@ -98,7 +98,7 @@ async def test_a_wrong_certificate_is_rejected_with_the_variable_to_set(
 async def test_tls_to_a_server_without_it_is_an_error(temporal_local: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEMPORAL_TLS", "true")
     host = temporal_local.service_client.config.target_host
-    plain = Endpoints(temporal_host=host, namespace="default", task_queue="q", redis_url="", world_url="")
+    plain = ServerEndpoints(temporal_host=host, namespace="default", task_queue="q", redis_url="", world_url="")
 
     with pytest.raises(TemporalUnreachable, match="does the server use TLS"):
         await connect(plain)

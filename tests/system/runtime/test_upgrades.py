@@ -13,15 +13,15 @@ from temporalio.worker import Worker
 
 from countermand import Plan, SagaReport, SagaState, Selection
 from countermand.operations import NotRevocable
-from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
+from countermand.runtime.worker_versioning import BuildNotActivated, activate, deployment_of
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.revocation.client import preview_revoke
+from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -89,7 +89,7 @@ async def activated(client: Client, queue: str, build: str) -> bool:
     """Activate a build, once its worker has connected."""
     try:
         await activate(client, queue, build)
-    except NotActivated:
+    except BuildNotActivated:
         return False
     except RPCError as error:
         # A busy server drops requests, and the SDK does not repeat them with this status.
@@ -100,7 +100,7 @@ async def activated(client: Client, queue: str, build: str) -> bool:
 
 
 async def test_a_build_without_workers_is_not_activated(temporal_local: Client) -> None:
-    with pytest.raises(NotActivated, match="start 'countermand worker --build-id 7' first"):
+    with pytest.raises(BuildNotActivated, match="start 'countermand worker --build-id 7' first"):
         await activate(temporal_local, "idle", "7")
 
 

@@ -10,17 +10,17 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand import IdempotencyError, Plan, PlannedStep, SagaState, StepContext, Toolset, compensable
-from countermand.runtime.audit_log import open_records
+from countermand.runtime.databases import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import ToolsetInterceptor, tools_of
-from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
-from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation.client import revoke
-from countermand.servers.web.sagas import read_view
+from countermand.saga.workflows.planned_saga import execute_plan
+from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log

@@ -13,13 +13,13 @@ from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
 from countermand.operations import settled
-from countermand.payloads.encryption import AesGcm
+from countermand.payloads.encryption import AesGcmCipher
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.reports import CauseKind
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, parsed
@@ -86,7 +86,7 @@ async def worker(request: pytest.FixtureRequest, temporal_local: Client) -> Asyn
         client = await Client.connect(
             temporal_local.service_client.config.target_host,
             namespace=plain.namespace,
-            plugins=[CountermandPlugin(SHARED, cipher=AesGcm([os.urandom(32)]))],
+            plugins=[CountermandPlugin(SHARED, cipher=AesGcmCipher([os.urandom(32)]))],
         )
     queue = f"sizes-{request.param}-{os.urandom(4).hex()}"
     async with Worker(client, task_queue=queue, workflows=[BulkSaga]):
@@ -138,7 +138,7 @@ async def _run_case(worker: RunningWorker, case: Case) -> None:
         report = await revoke(client, handle.id, by="test", actor="operator:grace", reason="w" * 1_000)
         assert report.state is SagaState.COMPENSATED
     if report.state is SagaState.COMMITTED:
-        assert len(STORE.of(handle.id)) == sum(step.outcome is Outcome.DONE for step in report.steps)
+        assert len(STORE.of(handle.id)) == sum(step.outcome is CallOutcome.DONE for step in report.steps)
     else:
         assert report.state is not SagaState.NEEDS_ATTENTION
         assert STORE.of(handle.id) == []
@@ -149,7 +149,7 @@ async def _run_case(worker: RunningWorker, case: Case) -> None:
     for step in report.steps[:-1]:
         if step.key in STORE.undone_with:
             # Inline or read from history, an undo gets the call's arguments, and its result if that is known.
-            known = bulk.result if step.outcome is Outcome.DONE else None
+            known = bulk.result if step.outcome is CallOutcome.DONE else None
             assert STORE.undone_with[step.key] == (bulk.args, known)
 
 
@@ -214,7 +214,7 @@ async def test_large_parallel_calls_stay_below_the_message_limit(worker: Running
     report = await handle.result()
 
     assert report.state is SagaState.COMPENSATED
-    assert [step.outcome for step in report.steps] == [Outcome.DONE] * 8
+    assert [step.outcome for step in report.steps] == [CallOutcome.DONE] * 8
     assert STORE.of(handle.id) == []
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import uvicorn
 from fastapi import FastAPI
 
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cli.options.http_server import listen, serve_app, url_of
 
 TURN = """
 import asyncio, os

@@ -3,7 +3,7 @@ import hashlib
 import pytest
 from pydantic import JsonValue, ValidationError
 
-from countermand.cache.values import Context, ContextRef
+from countermand.cache.values import ContextRef, SessionContext
 from tests.support.contexts import context
 
 
@@ -17,7 +17,9 @@ def test_the_digest_is_the_sha256_of_the_canonical_json() -> None:
 
 
 def test_the_order_of_keys_does_not_change_the_digest() -> None:
-    reordered = Context(tenant="default", session="s1", version=1, messages=({"content": "hello", "type": "human"},))
+    reordered = SessionContext(
+        tenant="default", session="s1", version=1, messages=({"content": "hello", "type": "human"},)
+    )
     assert reordered.ref == context().ref
 
 
@@ -26,14 +28,14 @@ def test_the_order_of_keys_does_not_change_the_digest() -> None:
     [context(2), context(text="bye"), context(session="s2"), context(tenant="other")],
     ids=["version", "messages", "session", "tenant"],
 )
-def test_a_change_anywhere_changes_the_digest(other: Context) -> None:
+def test_a_change_anywhere_changes_the_digest(other: SessionContext) -> None:
     assert other.digest != context().digest
 
 
 @pytest.mark.parametrize("value", [2**53, 2**63, float("nan")], ids=repr)
 def test_values_outside_of_i_json_survive_a_round_trip(value: JsonValue) -> None:
-    kept = Context(tenant="default", session="s1", version=1, messages=({"content": value},))
-    read = Context.model_validate_json(kept.canonical)
+    kept = SessionContext(tenant="default", session="s1", version=1, messages=({"content": value},))
+    read = SessionContext.model_validate_json(kept.canonical)
 
     assert read.digest == kept.digest
     assert read.digest != context(1).digest

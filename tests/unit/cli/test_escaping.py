@@ -15,13 +15,13 @@ from rich.console import ConsoleDimensions
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.chat.ending import Ending
-from countermand.agents.swarm.report import Failures, ReportLine, Sums, SwarmReport
+from countermand.agents.batch.report import BatchReport, BatchReportLine, FailureGroup, OutcomeTotals
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.report import as_csv, as_html
 from countermand.cli.commands.chat.display import show_answer
-from countermand.cli.commands.swarm.report import as_csv, as_html
 from countermand.cli.terminal.console import MAX_LINE, csv_cell, in_json, one_line, print_json, stderr, stdout, visible
 from countermand.cli.terminal.streams import log_to_stderr
-from countermand.saga.model.reports import Cause, CauseKind, Residual
+from countermand.saga.model.reports import CauseKind, Residual, RollbackCause
 
 HOSTILE = "\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
 SHOWN = r"\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
@@ -112,25 +112,25 @@ def test_json_on_standard_output_is_escaped(capsys: pytest.CaptureFixture[str]) 
     assert "ü" in out
 
 
-NOTHING = Sums(lines=1, taken={}, returned={})
-REPORT = SwarmReport(
+NOTHING = OutcomeTotals(lines=1, taken={}, returned={})
+REPORT = BatchReport(
     batch="b",
     began=datetime(2026, 1, 1, tzinfo=UTC),
     ended=datetime(2026, 1, 2, tzinfo=UTC),
-    states={Ending.COMPENSATED: NOTHING},
+    states={TurnOutcome.COMPENSATED: NOTHING},
     total=NOTHING,
     waiting=0,
-    failures=(Failures(tool=HOSTILE, kind=CauseKind.BUG, lines=1, message=HOSTILE),),
+    failures=(FailureGroup(tool=HOSTILE, kind=CauseKind.BUG, lines=1, message=HOSTILE),),
     lines=(
-        ReportLine(
+        BatchReportLine(
             number=1,
             id=HOSTILE,
             saga="b/1",
             attempt=1,
-            state=Ending.COMPENSATED,
+            state=TurnOutcome.COMPENSATED,
             seconds=1.0,
             tool=HOSTILE,
-            cause=Cause(kind=CauseKind.BUG, message=HOSTILE),
+            cause=RollbackCause(kind=CauseKind.BUG, message=HOSTILE),
             residuals=(Residual(step_no=1, key="k", tool="t", message="=2+5" + HOSTILE),),
             said=HOSTILE,
             text="\t=cmd|' /C calc'!A0",

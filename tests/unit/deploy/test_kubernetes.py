@@ -8,8 +8,8 @@ import yaml
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand import Countermand
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.served_graph import queue_of_runs
-from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cli.main import app
 from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 
@@ -77,7 +77,7 @@ def test_workers_scale_on_every_queue_that_they_serve() -> None:
     chats = Countermand(name="shop").task_queue.removesuffix("-test")
     served = {
         chats,
-        queue_of_swarms(chats),
+        queue_of_batches(chats),
         queue_of_runs(chats, "app.agent"),
     }
     assert {trigger.metadata.taskQueue for trigger in triggers} == served

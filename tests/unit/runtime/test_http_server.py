@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cli.options.http_server import listen, serve_app, url_of
 
 
 async def hello(_request: Request) -> Response:

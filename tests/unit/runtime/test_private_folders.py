@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from countermand.agents.models.files import grant_model
+from countermand.agents.models.allowed_files import grant_model
 from countermand.runtime.embedded.endpoints import make_folder
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.audit.log import Salts
+from countermand.saga.audit.log import SaltStore
 
 CREATORS: dict[str, Callable[[Path], object]] = {
     "embedded servers": make_folder,
     "an audit key": create_development_key,
-    "a database": lambda folder: Salts(folder / "salts.db").close(),
+    "a database": lambda folder: SaltStore(folder / "salts.db").close(),
     "a model's grant": lambda folder: grant_model("script:/orders.yaml", folder),
 }
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from countermand import Probed, StepContext, Undone
-from countermand.saga.execution.evidence import verified_undo
-from countermand.saga.model.activity_inputs import Evidence
+from countermand import ProbeResult, StepContext, UndoResult
+from countermand.saga.execution.undo_verification import verified_undo
+from countermand.saga.model.activity_inputs import UndoEvidence
 from countermand.tools import ProbeAnswer
 from tests.integration.simulation.tools import TOOLS, Given, Made
 
@@ -25,18 +25,18 @@ FOUND, NOTHING, UNKNOWN = ProbeAnswer.LANDED, ProbeAnswer.NOT_LANDED, ProbeAnswe
     ],
 )
 async def test_the_evidence_of_an_undo_without_a_fence(
-    answered: bool, effective: bool, answers: list[ProbeAnswer], evidence: Evidence
+    answered: bool, effective: bool, answers: list[ProbeAnswer], evidence: UndoEvidence
 ) -> None:
     left = iter(answers)
 
-    async def probe(_call: StepContext, _args: Given) -> Probed[Made]:
-        return Probed(next(left))
+    async def probe(_call: StepContext, _args: Given) -> ProbeResult[Made]:
+        return ProbeResult(next(left))
 
-    async def undo() -> Undone:
-        return Undone(effective=effective)
+    async def undo() -> UndoResult:
+        return UndoResult(effective=effective)
 
     tool, call = replace(TOOLS["sim_book"], probe=probe), StepContext(saga_id="saga", step_no=1, key="saga:0123abcd:1")
 
-    undone = await verified_undo(tool, undo, call, Given(), answered=answered, last_check=False)
+    undone = await verified_undo(tool, undo, call, Given(), answered=answered, last_recheck=False)
 
     assert undone.evidence == evidence

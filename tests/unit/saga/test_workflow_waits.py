@@ -17,5 +17,5 @@ def test_no_workflow_waits_in_a_way_that_depends_on_the_version_of_python() -> N
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("wait_condition")
     ]
 
-    assert {name for name, _ in waits} >= {"in_workflow.py"}
+    assert {name for name, _ in waits} >= {"workflow_helpers.py"}
     assert [f"{name}:{wait.lineno}" for name, wait in waits if wait.keywords] == []

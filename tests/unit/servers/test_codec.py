@@ -8,11 +8,11 @@ from starlette.testclient import TestClient
 from temporalio.api.common.v1 import Payloads
 from temporalio.converter import DataConverter
 
-from countermand.payloads.encryption import AesGcm, EncryptingCodec
+from countermand.payloads.encryption import AesGcmCipher, EncryptingCodec
 from countermand.servers.codec import codec_app
 
 TOKEN, UI = "a token", "http://127.0.0.1:8233"
-CODEC = EncryptingCodec(AesGcm([os.urandom(32)]))
+CODEC = EncryptingCodec(AesGcmCipher([os.urandom(32)]))
 PLAIN = Payloads(payloads=DataConverter.default.payload_converter.to_payloads(["an order"]))
 
 
@@ -58,7 +58,7 @@ async def test_other_websites_may_not_read_the_answer(server: TestClient) -> Non
 
 
 async def test_a_payload_of_an_unknown_key_is_an_error_with_its_id(server: TestClient) -> None:
-    other = AesGcm([os.urandom(32)])
+    other = AesGcmCipher([os.urandom(32)])
 
     answer = server.post(f"/{TOKEN}/decode", json=await encrypted(EncryptingCodec(other)))
 

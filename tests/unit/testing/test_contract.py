@@ -8,18 +8,18 @@ import pytest
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.options import Guarantees
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.tool_options import Guarantees
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from tests.support.contract import Finding, Happened, Rule, check_tool
 
 
-class PutLabel(Frozen):
+class PutLabel(FrozenModel):
     shelf: str
     text: str
 
 
-class Label(Frozen):
+class Label(FrozenModel):
     shelf: str
     text: str
 
@@ -46,18 +46,18 @@ class Shelves:
             self.put(call.key, args)
         return self.results[call.key]
 
-    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> UndoResult:
         self.check_available()
         self.tombstones.add(call.step_key)
         if self.results.pop(call.step_key, None) is None:
-            return Undone(effective=False)
+            return UndoResult(effective=False)
         self.restore(call, args)
-        return Undone(effective=True)
+        return UndoResult(effective=True)
 
-    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> ProbeResult[Label]:
         self.check_available()
         found = self.results.get(call.step_key)
-        return Probed(ProbeAnswer.LANDED, found) if found else Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.LANDED, found) if found else ProbeResult(ProbeAnswer.NOT_LANDED)
 
     # -- steps that subclasses override -----------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class Shelves:
         self.down = False
 
     def tool(
-        self, effect: Effect = Effect.COMPENSABLE, *, rejects_late_calls: bool = True
+        self, effect: EffectKind = EffectKind.COMPENSABLE, *, rejects_late_calls: bool = True
     ) -> ToolSpec[PutLabel, Label]:
         return ToolSpec(
             name="put_label",
@@ -103,7 +103,7 @@ class Shelves:
             args=PutLabel,
             result=Label,
             forward=self.forward,
-            undo=self.undo if effect is Effect.COMPENSABLE else None,
+            undo=self.undo if effect is EffectKind.COMPENSABLE else None,
             undo_name="take_label",
             probe=self.probe,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=rejects_late_calls),
@@ -113,7 +113,7 @@ class Shelves:
 
 class WithoutTombstone(Shelves):
     @override
-    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> UndoResult:
         undone = await super().undo(call, args, _result)
         self.tombstones.clear()
         return undone
@@ -128,30 +128,34 @@ class DeletesWhatExisted(Shelves):
 
 class ProbeForgets(Shelves):
     @override
-    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> ProbeResult[Label]:
         self.check_available()
-        return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 class ProbeInvents(Shelves):
     @override
-    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> ProbeResult[Label]:
         self.check_available()
-        return Probed(ProbeAnswer.LANDED, self.results.get(call.step_key) or Label(shelf="A", text="?"))
+        return ProbeResult(ProbeAnswer.LANDED, self.results.get(call.step_key) or Label(shelf="A", text="?"))
 
 
 class ProbeIgnoresTheUndo(Shelves):
     @override
-    async def probe(self, call: StepContext, args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, args: PutLabel) -> ProbeResult[Label]:
         self.check_available()
         landed = call.step_key in self.before
-        return Probed(ProbeAnswer.LANDED, Label(**args.model_dump())) if landed else Probed(ProbeAnswer.NOT_LANDED)
+        return (
+            ProbeResult(ProbeAnswer.LANDED, Label(**args.model_dump()))
+            if landed
+            else ProbeResult(ProbeAnswer.NOT_LANDED)
+        )
 
 
 class ProbeGuesses(Shelves):
     @override
-    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
-        return Probed(ProbeAnswer.NOT_LANDED) if self.down else await super().probe(call, _args)
+    async def probe(self, call: StepContext, _args: PutLabel) -> ProbeResult[Label]:
+        return ProbeResult(ProbeAnswer.NOT_LANDED) if self.down else await super().probe(call, _args)
 
 
 class InventsItsOwnKey(Shelves):
@@ -172,7 +176,7 @@ class RepeatsTheEffect(Shelves):
 
 class UndoesTwice(Shelves):
     @override
-    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> UndoResult:
         undone = await super().undo(call, args, _result)
         if not undone.effective and call.step_key in self.before:
             self.restore(call, args)
@@ -181,9 +185,9 @@ class UndoesTwice(Shelves):
 
 class ReportsAnUndoOfNothing(Shelves):
     @override
-    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> UndoResult:
         await super().undo(call, args, _result)
-        return Undone(effective=True)
+        return UndoResult(effective=True)
 
 
 class ReportsAnUndoWithoutEffect(Shelves):
@@ -194,7 +198,7 @@ class ReportsAnUndoWithoutEffect(Shelves):
 
 class NeedsTheResult(Shelves):
     @override
-    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> UndoResult:
         if _result is None:
             raise ValueError("no result")
         return await super().undo(call, args, _result)
@@ -255,11 +259,11 @@ async def test_a_tool_that_does_not_reject_late_calls_needs_no_tombstone() -> No
 async def test_a_read_with_an_effect_is_found() -> None:
     shelves = Shelves()
 
-    assert {finding.rule for finding in await check(shelves, shelves.tool(Effect.READ))} == {Rule.READ_ONLY}
+    assert {finding.rule for finding in await check(shelves, shelves.tool(EffectKind.READ))} == {Rule.READ_ONLY}
 
 
 async def test_an_irreversible_tool_is_checked_without_its_undo() -> None:
     shelves = RepeatsTheEffect()
-    found = await check(shelves, shelves.tool(Effect.IRREVERSIBLE))
+    found = await check(shelves, shelves.tool(EffectKind.IRREVERSIBLE))
 
     assert [finding.rule for finding in found] == [Rule.DUPLICATE_FORWARD]

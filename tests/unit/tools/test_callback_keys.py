@@ -9,8 +9,8 @@ from typing import Annotated, Any
 import pytest
 from langchain_core.tools import InjectedToolArg, tool
 
-from countermand import Frozen, StepContext, compensable, restorable
-from countermand.saga.model.keys import undo_key_of
+from countermand import FrozenModel, StepContext, compensable, restorable
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.tools import ToolDeclarationError
 from tests.support.keys import step_context
 
@@ -18,16 +18,16 @@ CALL = step_context("trip")
 UNDO = CALL.model_copy(update={"key": undo_key_of(CALL.step_key)})
 
 
-class Seat(Frozen):
+class Seat(FrozenModel):
     row: int = 1
 
 
-class Room(Frozen):
+class Room(FrozenModel):
     key: str = "brass"
     original_key: str = "iron"
 
 
-class Receipt(Frozen):
+class Receipt(FrozenModel):
     idempotency_key: str = "echoed"
 
 
@@ -92,7 +92,7 @@ async def test_an_argument_or_a_field_of_the_result_may_have_such_a_name() -> No
     [(book_seat, Seat(), Seat(), CALL.step_key), (book_room, Room(), Receipt(), "iron")],
 )
 async def test_a_tool_keeps_the_names_of_its_provider(
-    forward: Callable[..., Any], args: Frozen, result: Frozen, original: str
+    forward: Callable[..., Any], args: FrozenModel, result: FrozenModel, original: str
 ) -> None:
     got: list[str] = []
 

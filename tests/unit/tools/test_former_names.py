@@ -6,7 +6,7 @@ import pytest
 
 from countermand import Toolset, compensable
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.model.tool import Declared
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.tools import ToolDeclarationError
 
 
@@ -14,7 +14,7 @@ def unbook(result: str) -> None:
     del result
 
 
-def declare(name: str, formerly: Any = ()) -> Declared:  # noqa: ANN401 - also invalid ones
+def declare(name: str, formerly: Any = ()) -> DeclaredTool:  # noqa: ANN401 - also invalid ones
     def call(city: str) -> str:
         """Book a trip."""
         return city

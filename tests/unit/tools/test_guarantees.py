@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Execution, Frozen, Guarantees, Probed, StepContext, Undone, compensable
-from countermand.saga.model.tool import ToolSpec, guarantee_of
+from countermand import Execution, FrozenModel, Guarantees, ProbeResult, StepContext, UndoResult, compensable
+from countermand.saga.model.tool_spec import ToolSpec, guarantee_of
 from countermand.tools import ProbeAnswer
 from tests.support.contract import Happened, Rule, check_tool
 
@@ -29,17 +29,17 @@ class Hotel:
     def outage(self) -> None:
         return None
 
-    def tool(self, execution: Execution) -> ToolSpec[Frozen, Frozen]:
-        async def cancel(call: StepContext, _args: Frozen, _result: Frozen | None) -> Undone:
+    def tool(self, execution: Execution) -> ToolSpec[FrozenModel, FrozenModel]:
+        async def cancel(call: StepContext, _args: FrozenModel, _result: FrozenModel | None) -> UndoResult:
             self.guests -= {call.step_key} - self.cancelled
             self.cancelled.add(call.step_key)
-            return Undone(effective=False)
+            return UndoResult(effective=False)
 
-        async def find(_call: StepContext, args: Frozen) -> Probed[Frozen]:
-            return Probed(ProbeAnswer.LANDED, args) if self.guests else Probed(ProbeAnswer.NOT_LANDED)
+        async def find(_call: StepContext, args: FrozenModel) -> ProbeResult[FrozenModel]:
+            return ProbeResult(ProbeAnswer.LANDED, args) if self.guests else ProbeResult(ProbeAnswer.NOT_LANDED)
 
         @compensable(undo=cancel, probe=find, guarantees=Guarantees(idempotent=True), execution=execution)
-        async def book(call: StepContext, args: Frozen) -> Frozen:
+        async def book(call: StepContext, args: FrozenModel) -> FrozenModel:
             """Book the room."""
             self.guests.add(call.key)
             return args
@@ -72,9 +72,9 @@ def test_each_declaration_raises_the_guarantee() -> None:
 async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful() -> None:
     hotel = Hotel()
 
-    async def empty_room() -> Frozen:
+    async def empty_room() -> FrozenModel:
         hotel.guests.clear()
-        return Frozen()
+        return FrozenModel()
 
     findings = await check_tool(hotel.tool(Execution()), empty_room, hotel)
 

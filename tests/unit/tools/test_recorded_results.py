@@ -18,8 +18,8 @@ from pydantic import BaseModel, SecretStr, v1
 from typing_extensions import TypedDict
 
 from countermand import ToolUnavailable
-from countermand.saga.model.values import EXACT_VALUE, load
-from countermand.tools.adapters.results import AnyResults, ExternalResult
+from countermand.saga.model.serialization import EXACT_VALUE, load
+from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult
 
 
 class Cabin(Enum):
@@ -57,7 +57,7 @@ COMMAND: Command[Any] = Command(update={"messages": [ToolMessage("booked", tool_
 
 def stored(annotation: object, value: object) -> BaseModel:
     """A value that another process has recorded, after its way through Temporal."""
-    return load(ExternalResult, AnyResults(annotation).record(value).model_dump(mode="json"))
+    return load(UntypedResult, AnyResultSerializer(annotation).record(value).model_dump(mode="json"))
 
 
 @pytest.mark.parametrize(
@@ -73,22 +73,22 @@ def stored(annotation: object, value: object) -> BaseModel:
     ],
 )
 def test_another_process_restores_declared_and_common_types(annotation: object, value: object) -> None:
-    assert AnyResults(annotation).restore(stored(annotation, value)) == value
+    assert AnyResultSerializer(annotation).restore(stored(annotation, value)) == value
 
 
 def test_a_model_of_pydantic_1_keeps_its_class() -> None:
-    here = AnyResults(Any)
+    here = AnyResultSerializer(Any)
 
     # Such a model equals its dictionary, so the comparison needs its text.
     assert repr(here.restore(here.record([OldFare(price=9), date(2030, 1, 1)]))).startswith("[OldFare(price=9)")
 
 
 def test_an_undeclared_class_is_restored_only_by_a_process_whose_tool_has_returned_it() -> None:
-    here = AnyResults(Any)
+    here = AnyResultSerializer(Any)
 
     assert here.restore(here.record({"ticket": TICKET})) == {"ticket": TICKET}
     with pytest.raises(ToolUnavailable, match=r"contains a .*\.Cabin: add it to the tool's return type"):
-        AnyResults(Any).restore(stored(Any, {"ticket": TICKET}))
+        AnyResultSerializer(Any).restore(stored(Any, {"ticket": TICKET}))
 
 
 @pytest.mark.parametrize("extension", range(6))
@@ -99,7 +99,7 @@ def test_a_forged_result_calls_and_imports_nothing(tmp_path: Path, extension: in
         call = ormsgpack.Ext(extension, ormsgpack.packb([module, function, arguments, "__call__"]))
         forged = {EXACT_VALUE: ["msgpack", base64.b64encode(ormsgpack.packb([call])).decode()]}
 
-        AnyResults(Booking).restore(ExternalResult.model_validate(forged))
+        AnyResultSerializer(Booking).restore(UntypedResult.model_validate(forged))
 
     assert ([*tmp_path.iterdir()], "this" in sys.modules) == ([], False)
 
@@ -107,7 +107,7 @@ def test_a_forged_result_calls_and_imports_nothing(tmp_path: Path, extension: in
 def test_a_forged_result_can_not_choose_a_format_that_reads_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_TOKEN", "secret")
     document = json.dumps([{"lc": 1, "type": "secret", "id": ["SHOP_TOKEN"]}]).encode()
-    forged = ExternalResult.model_validate({EXACT_VALUE: ["json", base64.b64encode(document).decode()]})
+    forged = UntypedResult.model_validate({EXACT_VALUE: ["json", base64.b64encode(document).decode()]})
 
     with pytest.raises(TypeError):
-        AnyResults(Any).restore(forged)
+        AnyResultSerializer(Any).restore(forged)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from langchain_core.tools import ToolException
 
-from countermand import Frozen, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
+from countermand import FrozenModel, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
 from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal, ReturnedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
@@ -70,11 +70,11 @@ async def test_classes_judge_errors_and_functions_results(
     assert await outcome_of(answer, refusals) is expected
 
 
-class Charge(Frozen):
+class Charge(FrozenModel):
     cents: int = 100
 
 
-class Receipt(Frozen):
+class Receipt(FrozenModel):
     status: str
 
 

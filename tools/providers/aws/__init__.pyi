@@ -1,7 +1,7 @@
 from countermand.tools.providers.aws.connection import AwsAccount as AwsAccount
 from countermand.tools.providers.aws.connection import use_account as use_account
-from countermand.tools.providers.aws.instances import Instances as Instances
-from countermand.tools.providers.aws.instances import Launch as Launch
+from countermand.tools.providers.aws.instances import LaunchedInstances as LaunchedInstances
+from countermand.tools.providers.aws.instances import LaunchSpec as LaunchSpec
 from countermand.tools.providers.aws.instances import find_launch as find_launch
 from countermand.tools.providers.aws.instances import launch as launch
 from countermand.tools.providers.aws.instances import list_instances as list_instances

@@ -2,7 +2,7 @@
 
 ::
 
-    a 4xx                                       Refused: no effect
+    a 4xx                                       AwsRefused: no effect
     throttling, 5xx, no response                ToolUnavailable: it may have had an effect
 
 Throttling has many names; AWS sends no delay with it. Source: ``botocore/retries/standard.py``.
@@ -32,7 +32,7 @@ from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.toolset import bound
 from countermand.saga.pipeline.attempts import in_thread
 
-ResponseT = TypeVar("ResponseT", bound="Response")
+ResponseT = TypeVar("ResponseT", bound="AwsResponse")
 
 KEY_TAG = "countermand:key"
 """The tag of a resource with the key of the step that made the resource."""
@@ -81,13 +81,13 @@ class AwsAccount:
     visible_within: timedelta = timedelta(seconds=6)
 
 
-class Response(BaseModel):
+class AwsResponse(BaseModel):
     """A response of AWS, with the fields that are read."""
 
     model_config = ConfigDict(alias_generator=to_pascal, frozen=True)
 
 
-class Refused(ToolRefused):
+class AwsRefused(ToolRefused):
     """AWS refused the call; ``code`` is its error code."""
 
     def __init__(self, message: str, code: str) -> None:
@@ -117,7 +117,7 @@ async def call(service: str, operation: str, model: type[ResponseT], **params: o
     """Call an operation, such as ``run_instances`` of ``ec2``.
 
     Raises:
-        Refused: The call had no effect.
+        AwsRefused: The call had no effect.
         ToolUnavailable: The call may have had an effect.
     """
 
@@ -183,13 +183,13 @@ def _refused_or_unavailable(operation: str, error: ClientError) -> ToolRefused |
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
         return ToolUnavailable(text)
-    return Refused(text, code)
+    return AwsRefused(text, code)
 
 
 async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
     """Read, with growing pauses, until the value is truthy or the time is over. Returns the last value.
 
-    The lists of AWS lag behind, so one empty answer does not prove that a resource does not exist.
+    The lists of AWS lag behind, so one empty response does not prove that a resource does not exist.
     """
     # Only the pauses count, so the last read begins after the time is over, however slow the other reads were.
     seconds_left = within.total_seconds()

@@ -14,16 +14,16 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import is_uuid_key
-from countermand.saga.model.options import ListedEffect
+from countermand.saga.model.idempotency_keys import is_uuid_key
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.tool_options import ListedEffect
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
     PENDING_DEADLINE,
     TOOL_TAG,
-    Refused,
-    Response,
+    AwsRefused,
+    AwsResponse,
     call,
     call_all,
     poll,
@@ -31,13 +31,13 @@ from countermand.tools.providers.aws.connection import (
 )
 
 TERMINATION_DELAY = timedelta(seconds=15)
-"""Delay before an instance that is not visible yet is looked at again."""
+"""Delay before an instance that is not visible yet is polled again."""
 
 _GONE = frozenset({"shutting-down", "terminated"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Launch:
+class LaunchSpec:
     """The instances to launch.
 
     Attributes:
@@ -55,7 +55,7 @@ class Launch:
     subnet_id: str | None = None
 
 
-class Instances(Frozen):
+class LaunchedInstances(FrozenModel):
     """Launched instances. They may still be starting.
 
     Attributes:
@@ -65,50 +65,50 @@ class Instances(Frozen):
     instance_ids: tuple[str, ...]
 
 
-class State(Response):
+class InstanceStateResponse(AwsResponse):
     """An instance's state."""
 
     name: str
 
 
-class Tag(Response):
+class ResourceTag(AwsResponse):
     """A tag."""
 
     key: str
     value: str
 
 
-class Instance(Response):
+class InstanceResponse(AwsResponse):
     """An instance at EC2."""
 
     instance_id: str
-    state: State
+    state: InstanceStateResponse
     private_ip_address: str = ""
     subnet_id: str = ""
     vpc_id: str = ""
-    tags: tuple[Tag, ...] = ()
+    tags: tuple[ResourceTag, ...] = ()
 
 
-class Reservation(Response):
+class ReservationResponse(AwsResponse):
     """The instances of one launch."""
 
-    instances: tuple[Instance, ...] = ()
+    instances: tuple[InstanceResponse, ...] = ()
 
 
-class Reservations(Response):
+class DescribeInstancesResponse(AwsResponse):
     """EC2's response to ``describe_instances``: one reservation for each launch."""
 
-    reservations: tuple[Reservation, ...] = ()
+    reservations: tuple[ReservationResponse, ...] = ()
 
 
-async def launch(step: StepContext, wanted: Launch) -> Instances:
+async def launch(step: StepContext, wanted: LaunchSpec) -> LaunchedInstances:
     """Launch instances. A repeat of the step gets the instances of the first attempt."""
     tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
     subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
     reservation = await call(
         "ec2",
         "run_instances",
-        Reservation,
+        ReservationResponse,
         ImageId=wanted.image_id,
         InstanceType=wanted.instance_type,
         MinCount=wanted.count,
@@ -118,44 +118,44 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
         **subnet,
     )
     if any(instance.state.name in _GONE for instance in reservation.instances):
-        # The step was undone. EC2 still knows the client token, and has answered with the old instances.
+        # The step was undone. EC2 still knows the client token, and returned the old instances.
         raise ToolRefused("an earlier attempt launched these instances, and they were terminated since")
     return _result(reservation.instances)
 
 
-async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
+async def find_launch(step: StepContext, _args: object) -> ProbeResult[LaunchedInstances]:
     """Whether a step's instances were launched, and are not terminated."""
     alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
     if not alive:
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, _result(alive))
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
+    return ProbeResult(ProbeAnswer.LANDED, _result(alive))
 
 
-async def terminate(step: StepContext, result: Instances | None) -> Undone | Pending:
+async def terminate(step: StepContext, result: LaunchedInstances | None) -> UndoResult | Pending:
     """Terminate a step's instances; pending while they shut down."""
     if result is None:
         # The launch's response was lost, so its instances are looked up by the client token.
         result = _result(await _launched(step))
     ids = result.instance_ids
     if not ids:
-        return Undone(effective=False)
+        return UndoResult(effective=False)
 
     try:
         # An undo that is already pending has sent the request, and only checks the progress.
         if step.undo_reference is None:
-            await call("ec2", "terminate_instances", Response, InstanceIds=ids)
+            await call("ec2", "terminate_instances", AwsResponse, InstanceIds=ids)
         states = {instance.state.name for instance in await describe(*ids)}
-    except Refused as refused:
+    except AwsRefused as refused:
         raise _retryable_if_not_found(refused) from None
 
     if states != {"terminated"}:
         return Pending(reference=ids[0], deadline=PENDING_DEADLINE, message="the instances to shut down")
-    return Undone(effective=True, detail=f"terminated {', '.join(ids)}")
+    return UndoResult(effective=True, detail=f"terminated {', '.join(ids)}")
 
 
-async def describe(*instance_ids: str) -> list[Instance]:
+async def describe(*instance_ids: str) -> list[InstanceResponse]:
     """Read the instances with these ids from EC2."""
-    return _instances(await call_all("ec2", "describe_instances", Reservations, InstanceIds=instance_ids))
+    return _instances(await call_all("ec2", "describe_instances", DescribeInstancesResponse, InstanceIds=instance_ids))
 
 
 async def list_instances(tool: str) -> list[ListedEffect]:
@@ -164,7 +164,7 @@ async def list_instances(tool: str) -> list[ListedEffect]:
         {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
         {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},
     ]
-    described = await call_all("ec2", "describe_instances", Reservations, Filters=filters)
+    described = await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters)
 
     ids_by_step: dict[str, list[str]] = {}
     for instance in _instances(described):
@@ -173,17 +173,17 @@ async def list_instances(tool: str) -> list[ListedEffect]:
     return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in ids_by_step.items()]
 
 
-async def _launched(step: StepContext) -> list[Instance]:
+async def _launched(step: StepContext) -> list[InstanceResponse]:
     """Find a step's instances by its client token. This polls, because EC2 can take some time to list new ones."""
     filters = [{"Name": "client-token", "Values": [_token(step)]}]
 
-    async def listed() -> list[Instance]:
-        return _instances(await call_all("ec2", "describe_instances", Reservations, Filters=filters))
+    async def listed() -> list[InstanceResponse]:
+        return _instances(await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters))
 
     return await poll(listed, within=visible_within())
 
 
-def _retryable_if_not_found(refused: Refused) -> ToolRefused | ToolUnavailable:
+def _retryable_if_not_found(refused: AwsRefused) -> ToolRefused | ToolUnavailable:
     """Convert a "not found" refusal to a retryable error, since a new instance may not be visible yet."""
     if refused.code == "InvalidInstanceID.NotFound":
         return ToolUnavailable(str(refused), retry_after=TERMINATION_DELAY)
@@ -198,9 +198,9 @@ def _token(step: StepContext) -> str:
     return hashlib.sha256(step.step_key.encode()).hexdigest()
 
 
-def _instances(described: Reservations) -> list[Instance]:
+def _instances(described: DescribeInstancesResponse) -> list[InstanceResponse]:
     return [instance for reservation in described.reservations for instance in reservation.instances]
 
 
-def _result(instances: list[Instance] | tuple[Instance, ...]) -> Instances:
-    return Instances(instance_ids=tuple(sorted(instance.instance_id for instance in instances)))
+def _result(instances: list[InstanceResponse] | tuple[InstanceResponse, ...]) -> LaunchedInstances:
+    return LaunchedInstances(instance_ids=tuple(sorted(instance.instance_id for instance in instances)))

@@ -10,11 +10,18 @@ import hashlib
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.options import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.providers.aws.connection import KEY_TAG, PENDING_DEADLINE, Refused, Response, call, call_all
-from countermand.tools.providers.aws.instances import Instance, Tag, describe
+from countermand.saga.model.tool_options import ListedEffect
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
+from countermand.tools.providers.aws.connection import (
+    KEY_TAG,
+    PENDING_DEADLINE,
+    AwsRefused,
+    AwsResponse,
+    call,
+    call_all,
+)
+from countermand.tools.providers.aws.instances import InstanceResponse, ResourceTag, describe
 
 PORT = 80
 
@@ -22,67 +29,67 @@ _TAGS_PER_CALL = 20
 """AWS describes the tags of at most this many resources in one call."""
 
 
-class Target(Frozen):
+class AliasTarget(FrozenModel):
     """What an alias record needs to lead to a load balancer: its DNS name, and the hosted zone of that name."""
 
     address: str = Field(pattern=r"^[A-Za-z0-9.-]{1,253}$")
     zone_id: str = Field(pattern=r"^[A-Z0-9]{1,32}$")
 
 
-class LoadBalancer(Frozen):
+class LoadBalancer(FrozenModel):
     """A load balancer. It may still be starting."""
 
     load_balancer_arn: str
-    target: Target
+    target: AliasTarget
 
 
-class BalancerState(Response):
+class BalancerStateResponse(AwsResponse):
     """A load balancer's state."""
 
     code: str
 
 
-class Balancer(Response):
+class LoadBalancerDescription(AwsResponse):
     """A load balancer at AWS."""
 
     load_balancer_arn: str
     dns_name: str = Field(alias="DNSName")
     canonical_hosted_zone_id: str
-    state: BalancerState
+    state: BalancerStateResponse
 
 
-class Balancers(Response):
+class LoadBalancersResponse(AwsResponse):
     """Load balancers."""
 
-    load_balancers: tuple[Balancer, ...] = ()
+    load_balancers: tuple[LoadBalancerDescription, ...] = ()
 
 
-class Group(Response):
+class TargetGroup(AwsResponse):
     """A target group at AWS."""
 
     target_group_arn: str
 
 
-class Groups(Response):
+class TargetGroupsResponse(AwsResponse):
     """Target groups."""
 
-    target_groups: tuple[Group, ...] = ()
+    target_groups: tuple[TargetGroup, ...] = ()
 
 
-class Listeners(Response):
+class ListenersResponse(AwsResponse):
     """Listeners."""
 
-    listeners: tuple[Response, ...] = ()
+    listeners: tuple[AwsResponse, ...] = ()
 
 
-class TagDescription(Response):
+class TagDescription(AwsResponse):
     """A resource's tags."""
 
     resource_arn: str
-    tags: tuple[Tag, ...]
+    tags: tuple[ResourceTag, ...]
 
 
-class TagDescriptions(Response):
+class TagsResponse(AwsResponse):
     """The tags of several resources."""
 
     tag_descriptions: tuple[TagDescription, ...]
@@ -100,7 +107,7 @@ async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalanc
     group = await _create_group(step, instances[0].vpc_id)
     try:
         balancer = await _create_balancer(step, group, instances)
-    except Refused as refused:
+    except AwsRefused as refused:
         # The target group exists by now. A refusal would tell the saga that there is nothing to undo.
         raise ToolUnavailable(f"created only in part: {refused}") from None
     if balancer.state.code == "failed":
@@ -108,11 +115,11 @@ async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalanc
     return _result(balancer)
 
 
-async def _create_group(step: StepContext, vpc_id: str) -> Group:
+async def _create_group(step: StepContext, vpc_id: str) -> TargetGroup:
     created = await call(
         "elbv2",
         "create_target_group",
-        Groups,
+        TargetGroupsResponse,
         Name=_resource_name(step),
         Protocol="TCP",
         Port=PORT,
@@ -124,15 +131,17 @@ async def _create_group(step: StepContext, vpc_id: str) -> Group:
     return created.target_groups[0]
 
 
-async def _create_balancer(step: StepContext, group: Group, instances: list[Instance]) -> Balancer:
+async def _create_balancer(
+    step: StepContext, group: TargetGroup, instances: list[InstanceResponse]
+) -> LoadBalancerDescription:
     """Add the instances to the target group, and create a load balancer whose listener forwards to that group."""
     targets = [{"Id": instance.private_ip_address} for instance in instances]
-    await call("elbv2", "register_targets", Response, TargetGroupArn=group.target_group_arn, Targets=targets)
+    await call("elbv2", "register_targets", AwsResponse, TargetGroupArn=group.target_group_arn, Targets=targets)
 
     created = await call(
         "elbv2",
         "create_load_balancer",
-        Balancers,
+        LoadBalancersResponse,
         Name=_resource_name(step),
         Type="network",
         Subnets=sorted({instance.subnet_id for instance in instances}),
@@ -143,7 +152,7 @@ async def _create_balancer(step: StepContext, group: Group, instances: list[Inst
     await call(
         "elbv2",
         "create_listener",
-        Response,
+        AwsResponse,
         LoadBalancerArn=balancer.load_balancer_arn,
         Protocol="TCP",
         Port=PORT,
@@ -152,45 +161,45 @@ async def _create_balancer(step: StepContext, group: Group, instances: list[Inst
     return balancer
 
 
-async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
+async def find(step: StepContext, _args: object) -> ProbeResult[LoadBalancer]:
     """Probe a step's load balancer. If only some of its parts exist, the answer is ``UNKNOWN``."""
     balancer = await _find_balancer(step)
     group = await _find_group(step)
     if balancer is None and group is None:
-        return Probed(ProbeAnswer.NOT_LANDED)
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
     if balancer is None:
-        return Probed(ProbeAnswer.UNKNOWN)
+        return ProbeResult(ProbeAnswer.UNKNOWN)
 
     # The listener is the last part that ``create`` makes.
-    described = await call("elbv2", "describe_listeners", Listeners, LoadBalancerArn=balancer.load_balancer_arn)
+    described = await call("elbv2", "describe_listeners", ListenersResponse, LoadBalancerArn=balancer.load_balancer_arn)
     if not described.listeners or balancer.state.code == "failed":
-        return Probed(ProbeAnswer.UNKNOWN)
-    return Probed(ProbeAnswer.LANDED, _result(balancer))
+        return ProbeResult(ProbeAnswer.UNKNOWN)
+    return ProbeResult(ProbeAnswer.LANDED, _result(balancer))
 
 
-async def delete(step: StepContext) -> Undone | Pending:
+async def delete(step: StepContext) -> UndoResult | Pending:
     """Delete a step's load balancer and its target group, or whichever of them exists."""
     balancer = await _find_balancer(step)
     group = await _find_group(step)
 
     if balancer is not None:
-        await call("elbv2", "delete_load_balancer", Response, LoadBalancerArn=balancer.load_balancer_arn)
+        await call("elbv2", "delete_load_balancer", AwsResponse, LoadBalancerArn=balancer.load_balancer_arn)
     if group is not None:
         try:
-            await call("elbv2", "delete_target_group", Response, TargetGroupArn=group.target_group_arn)
-        except Refused as refused:
+            await call("elbv2", "delete_target_group", AwsResponse, TargetGroupArn=group.target_group_arn)
+        except AwsRefused as refused:
             if refused.code != "ResourceInUse":
                 raise
             # A deleted load balancer keeps using its target group for a while.
             return Pending(
                 reference=_resource_name(step), deadline=PENDING_DEADLINE, message="the load balancer to disappear"
             )
-    return Undone(effective=balancer is not None or group is not None)
+    return UndoResult(effective=balancer is not None or group is not None)
 
 
 async def is_active(arn: str) -> bool:
     """Whether a load balancer has started. Raises ``ToolRefused`` if it never will."""
-    described = await call("elbv2", "describe_load_balancers", Balancers, LoadBalancerArns=[arn])
+    described = await call("elbv2", "describe_load_balancers", LoadBalancersResponse, LoadBalancerArns=[arn])
     states = {balancer.state.code for balancer in described.load_balancers}
     if "failed" in states:
         raise ToolRefused(f"AWS could not set up {arn}: undo it, and create another one")
@@ -199,8 +208,8 @@ async def is_active(arn: str) -> bool:
 
 async def list_load_balancers() -> list[ListedEffect]:
     """The load balancers that steps created; of a call that failed halfway, this may be only the target group."""
-    groups = (await call_all("elbv2", "describe_target_groups", Groups)).target_groups
-    balancers = (await call_all("elbv2", "describe_load_balancers", Balancers)).load_balancers
+    groups = (await call_all("elbv2", "describe_target_groups", TargetGroupsResponse)).target_groups
+    balancers = (await call_all("elbv2", "describe_load_balancers", LoadBalancersResponse)).load_balancers
 
     arns_by_step = await _arns_by_step([group.target_group_arn for group in groups])
     # A step that has both is listed by its load balancer.
@@ -213,7 +222,7 @@ async def _arns_by_step(arns: list[str]) -> dict[str, str]:
     by_step: dict[str, str] = {}
     for start in range(0, len(arns), _TAGS_PER_CALL):
         batch = arns[start : start + _TAGS_PER_CALL]
-        described = await call("elbv2", "describe_tags", TagDescriptions, ResourceArns=batch)
+        described = await call("elbv2", "describe_tags", TagsResponse, ResourceArns=batch)
         for resource in described.tag_descriptions:
             for tag in resource.tags:
                 if tag.key == KEY_TAG:
@@ -221,20 +230,20 @@ async def _arns_by_step(arns: list[str]) -> dict[str, str]:
     return by_step
 
 
-async def _find_balancer(step: StepContext) -> Balancer | None:
+async def _find_balancer(step: StepContext) -> LoadBalancerDescription | None:
     try:
-        described = await call("elbv2", "describe_load_balancers", Balancers, Names=[_resource_name(step)])
-    except Refused as refused:
+        described = await call("elbv2", "describe_load_balancers", LoadBalancersResponse, Names=[_resource_name(step)])
+    except AwsRefused as refused:
         if refused.code != "LoadBalancerNotFound":
             raise
         return None
     return described.load_balancers[0]
 
 
-async def _find_group(step: StepContext) -> Group | None:
+async def _find_group(step: StepContext) -> TargetGroup | None:
     try:
-        described = await call("elbv2", "describe_target_groups", Groups, Names=[_resource_name(step)])
-    except Refused as refused:
+        described = await call("elbv2", "describe_target_groups", TargetGroupsResponse, Names=[_resource_name(step)])
+    except AwsRefused as refused:
         if refused.code != "TargetGroupNotFound":
             raise
         return None
@@ -251,8 +260,8 @@ def _tags(step: StepContext) -> list[dict[str, str]]:
     return [{"Key": KEY_TAG, "Value": step.step_key}]
 
 
-def _result(balancer: Balancer) -> LoadBalancer:
+def _result(balancer: LoadBalancerDescription) -> LoadBalancer:
     return LoadBalancer(
         load_balancer_arn=balancer.load_balancer_arn,
-        target=Target(address=balancer.dns_name, zone_id=balancer.canonical_hosted_zone_id),
+        target=AliasTarget(address=balancer.dns_name, zone_id=balancer.canonical_hosted_zone_id),
     )

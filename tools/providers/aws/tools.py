@@ -6,16 +6,16 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
-from countermand.tools.decorator import compensable, read_only
-from countermand.tools.providers.aws import instances, load_balancers, routes
+from countermand.saga.model.types import FrozenModel, JsonObject, StepContext, UndoResult
+from countermand.tools.decorators import compensable, read_only
+from countermand.tools.providers.aws import instances, load_balancers, route53
 from countermand.tools.providers.aws.connection import PENDING_DEADLINE
-from countermand.tools.providers.aws.instances import Instances, Launch
+from countermand.tools.providers.aws.instances import LaunchedInstances, LaunchSpec
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
-from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostName
+from countermand.tools.providers.aws.route53 import HostName, RoutedHostName, RouteHostName
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
@@ -23,7 +23,7 @@ CREATE_TIMEOUT = timedelta(seconds=15)
 """The timeout of calls that create something."""
 
 
-class LaunchInstances(Frozen):
+class LaunchInstances(FrozenModel):
     """Launch EC2 instances."""
 
     image_id: Annotated[str, StringConstraints(pattern=r"^ami-[0-9a-f]{8,17}$")] = Field(description="The image.")
@@ -36,7 +36,9 @@ class LaunchInstances(Frozen):
     )
 
 
-async def terminate_instances(call: StepContext, _args: LaunchInstances, result: Instances | None) -> Undone | Pending:
+async def terminate_instances(
+    call: StepContext, _args: LaunchInstances, result: LaunchedInstances | None
+) -> UndoResult | Pending:
     """Terminate the instances."""
     return await instances.terminate(call, result)
 
@@ -52,18 +54,20 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
     monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
 )
-async def launch_instances(call: StepContext, args: LaunchInstances) -> Instances:
+async def launch_instances(call: StepContext, args: LaunchInstances) -> LaunchedInstances:
     """Launch EC2 instances. They start within a minute or two."""
-    return await instances.launch(call, Launch(tool="launch_instances", **args.model_dump()))
+    return await instances.launch(call, LaunchSpec(tool="launch_instances", **args.model_dump()))
 
 
-class BalanceInstances(Frozen):
+class BalanceInstances(FrozenModel):
     """Create a load balancer in front of instances."""
 
     instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
 
 
-async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone | Pending:
+async def delete_balancer(
+    call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None
+) -> UndoResult | Pending:
     """Delete the load balancer and its target group."""
     return await load_balancers.delete(call)
 
@@ -81,13 +85,13 @@ async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBa
     return await load_balancers.create(call, args.instance_ids)
 
 
-class ReadHostName(Frozen):
+class ReadHostName(FrozenModel):
     """Read the address records of a host name."""
 
     hostname: HostName = Field(description="The host name, fully qualified.")
 
 
-class HostNameRecords(Frozen):
+class HostNameRecords(FrozenModel):
     """A host name's records in Route 53, exactly as AWS returns them."""
 
     records: tuple[JsonObject, ...]
@@ -96,47 +100,47 @@ class HostNameRecords(Frozen):
 @read_only(execution=Execution(provider="route53"))
 async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
-    return HostNameRecords(records=await routes.current_records(args.hostname))
+    return HostNameRecords(records=await route53.current_records(args.hostname))
 
 
-async def restore_host_name(call: StepContext, args: RouteHostName, result: Routed | None) -> Undone:
+async def restore_host_name(call: StepContext, args: RouteHostName, result: RoutedHostName | None) -> UndoResult:
     """Restore the previous records, unless they were changed since."""
-    return await routes.restore(call, args, result)
+    return await route53.restore(call, args, result)
 
 
 @compensable(
     undo=restore_host_name,
-    probe=routes.find_replacement,
+    probe=route53.find_replacement,
     guarantees=Guarantees(idempotent=True),
     cost="free",
     execution=Execution(timeout=CREATE_TIMEOUT, provider="route53"),
-    monitoring=Monitoring(list_effects=routes.list_routes),
+    monitoring=Monitoring(list_effects=route53.list_routes),
 )
-async def route_host_name(call: StepContext, args: RouteHostName) -> Routed | Pending:
+async def route_host_name(call: StepContext, args: RouteHostName) -> RoutedHostName | Pending:
     """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
-    return await routes.replace(call, args)
+    return await route53.replace(call, args)
 
 
-class AwaitLoadBalancer(Frozen):
+class AwaitLoadBalancer(FrozenModel):
     """Wait until a load balancer is active."""
 
     load_balancer_arn: str = Field(pattern="^arn:aws", description="The load balancer.")
 
 
-class Active(Frozen):
+class ActiveLoadBalancer(FrozenModel):
     """A load balancer that forwards traffic."""
 
     load_balancer_arn: str
 
 
 @read_only(execution=Execution(provider="elb"))
-async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active | Pending:
+async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> ActiveLoadBalancer | Pending:
     """Wait until a load balancer is active."""
     if not await load_balancers.is_active(args.load_balancer_arn):
         return Pending(
             reference=args.load_balancer_arn, deadline=PENDING_DEADLINE, message="the load balancer to start"
         )
-    return Active(load_balancer_arn=args.load_balancer_arn)
+    return ActiveLoadBalancer(load_balancer_arn=args.load_balancer_arn)
 
 
 TOOLS = Toolset(launch_instances, balance_instances, read_host_name, route_host_name, await_load_balancer)

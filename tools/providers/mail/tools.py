@@ -19,10 +19,10 @@ from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.options import Execution
+from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset, bound
-from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import irreversible
+from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.tools.decorators import irreversible
 
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
@@ -55,7 +55,7 @@ class MailAccount(BaseSettings):
     sender: EmailStr | None = None
 
 
-class SentMail(Frozen):
+class SentMail(FrozenModel):
     """A message that the server accepted.
 
     Attributes:
@@ -151,7 +151,7 @@ async def _hand_over(server: SMTP, message: EmailMessage) -> None:
         raise ToolUnavailable(f"it may have been sent: {error}") from None
 
 
-class SendMail(Frozen):
+class SendMail(FrozenModel):
     """Send an e-mail."""
 
     to: EmailStr = Field(description="The recipient.")

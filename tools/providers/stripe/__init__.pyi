@@ -1,7 +1,7 @@
 from countermand.tools.providers.stripe.connection import StripeAccount as StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_account
 from countermand.tools.providers.stripe.payments import CardPayment as CardPayment
-from countermand.tools.providers.stripe.payments import Charge as Charge
+from countermand.tools.providers.stripe.payments import ChargeRequest as ChargeRequest
 from countermand.tools.providers.stripe.payments import authorize as authorize
 from countermand.tools.providers.stripe.payments import find_authorization as find_authorization
 from countermand.tools.providers.stripe.payments import list_holds as list_holds

@@ -2,10 +2,10 @@
 
 ::
 
-    402, 400, 404 with Stripe's code            Refused: no effect
-    400 idempotency_error                       KeyReused: the key was used with other parameters
+    402, 400, 404 with Stripe's code            StripeRefused: no effect
+    400 idempotency_error                       IdempotencyKeyReused: the key was used with other parameters
     409, 429                                    ToolUnavailable, with a retry delay
-    a 5xx that the key replays                  StoredFailure: the same key returns it for at least 24 hours
+    a 5xx that the key replays                  ReplayedServerError: the same key returns it for at least 24 hours
     other 5xx, no response                      ToolUnavailable: it may have had an effect
 
 Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low-level.
@@ -26,10 +26,10 @@ from pydantic import Field, PositiveFloat, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from stripe import PaymentIntent, Refund
 
+from countermand.saga.model.default_timeouts import parse_retry_after
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import parse_key
+from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.policy import Money
-from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import StepContext
 
@@ -74,7 +74,7 @@ class StripeAccount(BaseSettings):
         webhook_secret: For ``countermand web``, which then needs a key that can read refunds.
     """
 
-    # A key from a file may end with a line end: the HTTP client would reject it, and log it.
+    # A key from a file may end with a newline: the HTTP client would reject it, and log it.
     model_config = SettingsConfigDict(
         env_prefix="STRIPE_", env_file=".env", extra="ignore", frozen=True, str_strip_whitespace=True
     )
@@ -86,7 +86,7 @@ class StripeAccount(BaseSettings):
     webhook_secret: SecretStr = SecretStr("")
 
 
-class Refused(ToolRefused):
+class StripeRefused(ToolRefused):
     """Stripe refused the call; ``code`` is its error code."""
 
     def __init__(self, message: str, code: str | None) -> None:
@@ -94,11 +94,11 @@ class Refused(ToolRefused):
         self.code = code
 
 
-class KeyReused(ToolUnavailable):
+class IdempotencyKeyReused(ToolUnavailable):
     """The idempotency key was already used, with other parameters."""
 
 
-class StoredFailure(ToolUnavailable):
+class ReplayedServerError(ToolUnavailable):
     """The response of the key's first request was a server error, and the key will return nothing else."""
 
 
@@ -154,7 +154,7 @@ async def with_tool_errors(response: Awaitable[ResponseT]) -> ResponseT:
     except stripe.IdempotencyError as error:
         raise _key_error(error) from None
     except (stripe.CardError, stripe.InvalidRequestError, stripe.PermissionError) as error:
-        raise Refused(_text(error), error.code) from None
+        raise StripeRefused(_text(error), error.code) from None
     except stripe.StripeError as error:
         raise _server_error(error) from None
 
@@ -163,7 +163,7 @@ def _key_error(error: stripe.StripeError) -> ToolUnavailable:
     """Tell a key whose first request is still running (409) from a key that was used with other parameters."""
     if error.http_status == HTTPStatus.CONFLICT:
         return ToolUnavailable(_text(error), retry_after=IN_USE_DELAY)
-    return KeyReused(_text(error))
+    return IdempotencyKeyReused(_text(error))
 
 
 def _server_error(error: stripe.StripeError) -> ToolUnavailable:
@@ -173,7 +173,7 @@ def _server_error(error: stripe.StripeError) -> ToolUnavailable:
         return _key_error(error)
     headers = error.headers or {}
     if headers.get("idempotent-replayed") == "true":
-        return StoredFailure(_text(error))
+        return ReplayedServerError(_text(error))
     return ToolUnavailable(_text(error))
 
 

@@ -10,8 +10,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import derive_key
-from countermand.tools.providers.stripe.connection import KeyReused, StoredFailure, client, with_tool_errors
+from countermand.saga.model.idempotency_keys import derive_key
+from countermand.tools.providers.stripe.connection import (
+    IdempotencyKeyReused,
+    ReplayedServerError,
+    client,
+    with_tool_errors,
+)
 
 ResponseT = TypeVar("ResponseT")
 
@@ -42,7 +47,7 @@ async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitabl
     for candidate in _keys(key):
         try:
             return await send(candidate)
-        except StoredFailure:
+        except ReplayedServerError:
             # Despite its 500, the request may have had its effect, which the next key would repeat.
             effect = await find()
             if effect is not None:
@@ -67,7 +72,7 @@ async def fence(key: str, amount: int, currency: str, send: Send[object]) -> Non
     for candidate in _keys(key):
         try:
             await _use_up(candidate, amount, currency)
-        except KeyReused:
+        except IdempotencyKeyReused:
             # The step's request has reached Stripe. If it is stuck, the step may have continued with the next key.
             if await _is_stuck(candidate, send):
                 continue
@@ -83,7 +88,7 @@ async def _is_stuck(used_key: str, send: Send[object]) -> bool:
     """
     try:
         await send(used_key)
-    except StoredFailure:
+    except ReplayedServerError:
         return True
     except ToolRefused:
         # The stored response is a refusal, such as a declined card.
@@ -97,7 +102,7 @@ async def _use_up(key: str, amount: int, currency: str) -> None:
     Stripe then refuses the step's own request, because that has the same key with other parameters.
 
     Raises:
-        KeyReused: The step's own request has used the key first.
+        IdempotencyKeyReused: The step's own request has used the key first.
     """
     intents = client().v1.payment_intents
     intent = await with_tool_errors(

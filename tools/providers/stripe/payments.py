@@ -1,6 +1,6 @@
 """Card payments: a hold, its capture, and their undo. Tools pass their own arguments to these functions.
 
-Every payment intent and refund carries the key of its step in its metadata, by which it is found without an id.
+Every payment intent and refund has the key of its step or undo in its metadata, so it can be found without an id.
 
 A payment intent passes through these statuses, and its undo depends on how far it has come::
 
@@ -20,17 +20,17 @@ from stripe import PaymentIntent
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import derive_key
-from countermand.saga.model.options import EffectStatus, ListedEffect
+from countermand.saga.model.idempotency_keys import derive_key
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.types import Frozen, StepContext, Undone
+from countermand.saga.model.tool_options import EffectStatus, ListedEffect
+from countermand.saga.model.types import FrozenModel, StepContext, UndoResult
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.tools.providers.stripe.connection import (
     CAPTURE_KEY_FIELD,
     KEY_FIELD,
     TOOL_FIELD,
-    Refused,
+    StripeRefused,
     client,
     current_account,
     from_stripe,
@@ -62,7 +62,7 @@ _REFUNDS_FAIL_WITHIN = timedelta(days=67)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Charge:
+class ChargeRequest:
     """What to charge, and to which payment method.
 
     Attributes:
@@ -80,7 +80,7 @@ class Charge:
     description: str = ""
 
 
-class CardPayment(Frozen):
+class CardPayment(FrozenModel):
     """A payment at Stripe.
 
     Attributes:
@@ -94,7 +94,7 @@ class CardPayment(Frozen):
     total: Money
 
 
-async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
+async def authorize(call: StepContext, charge: ChargeRequest) -> CardPayment | Pending:
     """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
     intent = await send_once(call.key, lambda key: _send_hold(call, charge, key), lambda: _find_hold(call))
     intent = await _still_in_effect(intent)
@@ -117,7 +117,7 @@ async def find_authorization(call: StepContext) -> CardPayment | Pending | Faile
     return _outcome(intent, done=_HOLD_DONE)
 
 
-async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
+async def release(call: StepContext, charge: ChargeRequest | None, result: CardPayment | None) -> UndoResult | Pending:
     """Release a hold, or refund it if it was captured since.
 
     Pass the ``charge`` only if there is no ``result``: the undo then uses up the step's key, to stop a late request.
@@ -129,16 +129,16 @@ async def release(call: StepContext, charge: Charge | None, result: CardPayment 
 
     intent = await _read(result.payment_id) if result else await _find_hold(call)
     if intent is None:
-        return Undone(effective=False)
+        return UndoResult(effective=False)
     if intent.status in _CAPTURE_ACCEPTED:
         return await _pay_back(call, intent)
     if intent.status == "canceled":
         # An earlier attempt of this undo has canceled the hold, or Stripe has when the hold expired.
-        return Undone(effective=intent.cancellation_reason == _ABANDONED)
+        return UndoResult(effective=intent.cancellation_reason == _ABANDONED)
     return await _cancel_hold(call, intent)
 
 
-async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> Undone:
+async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> UndoResult:
     """Cancel a payment that is not captured. That counts as effective only if an amount was actually held."""
     key = call.key
     if intent.status == "requires_action":
@@ -148,15 +148,15 @@ async def _cancel_hold(call: StepContext, intent: PaymentIntent) -> Undone:
 
     try:
         await send_once(key, lambda key: _send_cancel(intent.id, key), lambda: _read_if_canceled(intent.id))
-    except Refused as refused:
+    except StripeRefused as refused:
         if refused.code != _WRONG_STATE:
             raise
         # The next attempt reads the payment's new status.
         raise ToolUnavailable(f"payment {intent.id} changed while it was being canceled") from None
 
     if intent.status == "requires_capture":
-        return Undone(effective=True, detail="hold released")
-    return Undone(effective=False, detail="")
+        return UndoResult(effective=True, detail="hold released")
+    return UndoResult(effective=False, detail="")
 
 
 async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment | Pending:
@@ -167,7 +167,7 @@ async def capture(call: StepContext, payment_id: str, amount: Money | None) -> C
             send=lambda key: _send_capture(call, payment_id, amount, key),
             find=lambda: _read_if_captured(call, payment_id),
         )
-    except Refused as refused:
+    except StripeRefused as refused:
         # Stripe's own refusal does not say that the hold has expired, or what the model can do about it.
         if refused.code == _WRONG_STATE and _has_expired(await _read(payment_id)):
             raise ToolRefused(f"the authorization of {payment_id} has expired: hold the amount again") from None
@@ -194,7 +194,7 @@ async def find_capture(call: StepContext, payment_id: str) -> CardPayment | Pend
 
 async def refund(
     call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None
-) -> Undone | Pending:
+) -> UndoResult | Pending:
     """Refund what a step captured."""
     if result is None and not _has_reached_stripe(call):
         # The step's request may still be on its way, and would capture the payment after this undo.
@@ -203,7 +203,7 @@ async def refund(
 
     intent = await _read_if_captured(call, payment_id)
     if intent is None:
-        return Undone(effective=False)
+        return UndoResult(effective=False)
     return await _pay_back(call, intent)
 
 
@@ -212,14 +212,14 @@ def _has_reached_stripe(call: StepContext) -> bool:
     return bool(call.reference or call.undo_reference)
 
 
-async def _pay_back(call: StepContext, intent: PaymentIntent) -> Undone | Pending:
+async def _pay_back(call: StepContext, intent: PaymentIntent) -> UndoResult | Pending:
     """Refund a payment, or return ``Pending`` while it is processing and can be neither canceled nor refunded."""
     if intent.status == "processing":
         return _processing(intent)
     return await refund_once(call, intent.id)
 
 
-async def _send_hold(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
+async def _send_hold(call: StepContext, charge: ChargeRequest, key: str) -> PaymentIntent:
     params: PaymentIntentCreateParams = {
         "amount": to_stripe(charge.amount),
         "currency": charge.amount.currency,

@@ -10,12 +10,12 @@ from datetime import timedelta
 from stripe import Refund
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.keys import of_same_step
+from countermand.saga.model.idempotency_keys import of_same_step
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import StepContext, Undone
+from countermand.saga.model.types import StepContext, UndoResult
 from countermand.tools.providers.stripe.connection import (
     KEY_FIELD,
-    Refused,
+    StripeRefused,
     client,
     is_key_of_saga,
     metadata_of,
@@ -26,7 +26,7 @@ from countermand.tools.providers.stripe.idempotency import send_once
 _SETTLES_WITHIN = timedelta(days=30)
 
 
-async def refund_once(call: StepContext, payment_id: str) -> Undone | Pending:
+async def refund_once(call: StepContext, payment_id: str) -> UndoResult | Pending:
     """Refund what is left of a payment, once, also if the first attempt was made more than 24 hours ago.
 
     Raises:
@@ -38,11 +38,11 @@ async def refund_once(call: StepContext, payment_id: str) -> Undone | Pending:
     # A hold and its capture are two steps with one payment, and the undo of each would refund it.
     if refund is None and any(_is_of_another_step(other, call) for other in earlier):
         # This also applies if that refund has failed: a person may have paid the customer another way by now.
-        return Undone(effective=False, detail="another step of the saga answers for its refund")
+        return UndoResult(effective=False, detail="another step of the saga answers for its refund")
 
     try:
         refund = refund or await _create_refund(call, payment_id)
-    except Refused as refused:
+    except StripeRefused as refused:
         if refused.code != "charge_already_refunded":
             raise
         return await _outcome_of_foreign_refunds(payment_id)
@@ -50,7 +50,7 @@ async def refund_once(call: StepContext, payment_id: str) -> Undone | Pending:
     if failure := failure_of(refund):
         raise ToolRefused(failure)
     if refund.status == "succeeded":
-        return Undone(effective=True, detail=f"refund {refund.id} succeeded")
+        return UndoResult(effective=True, detail=f"refund {refund.id} succeeded")
     return _pending(refund)
 
 
@@ -75,12 +75,12 @@ async def _create_refund(call: StepContext, payment_id: str) -> Refund:
     return await send_once(call.key, send, find)
 
 
-async def _outcome_of_foreign_refunds(payment_id: str) -> Undone | Pending:
+async def _outcome_of_foreign_refunds(payment_id: str) -> UndoResult | Pending:
     """End an undo whose payment was refunded by someone else. If that refund can still fail, the undo waits for it."""
     for refund in await _list_refunds(payment_id):
         if refund.status != "succeeded" and not failure_of(refund):
             return _pending(refund)
-    return Undone(effective=False, detail="it was already refunded")
+    return UndoResult(effective=False, detail="it was already refunded")
 
 
 async def _list_refunds(payment_id: str) -> list[Refund]:

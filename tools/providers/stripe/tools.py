@@ -9,13 +9,13 @@ import stripe
 from pydantic import BaseModel, Field, StringConstraints, ValidationError
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.options import Cost, Execution, Guarantees, Monitoring
-from countermand.saga.model.pending import Completion, Failed, Pending
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.pending import Failed, Pending, StepCompletion
 from countermand.saga.model.policy import Money
+from countermand.saga.model.tool_options import Cost, Execution, Guarantees, Monitoring
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, StepContext, Undone
-from countermand.tools.decorator import compensable
+from countermand.saga.model.types import FrozenModel, StepContext, UndoResult
+from countermand.tools.decorators import compensable
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.connection import (
     CAPTURE_KEY_FIELD,
@@ -25,7 +25,7 @@ from countermand.tools.providers.stripe.connection import (
     metadata_of,
     with_tool_errors,
 )
-from countermand.tools.providers.stripe.payments import CardPayment, Charge, list_captures, list_holds
+from countermand.tools.providers.stripe.payments import CardPayment, ChargeRequest, list_captures, list_holds
 from countermand.tools.providers.stripe.refunds import failure_of
 
 PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_length=255)]
@@ -36,7 +36,7 @@ BANK_TIMEOUT = timedelta(seconds=30)
 """The timeout of a call that waits for the card's bank."""
 
 
-class HoldCardPayment(Frozen):
+class HoldCardPayment(FrozenModel):
     """Hold an amount on a customer's card."""
 
     amount: Money = Field(description="The amount to hold, in minor units.")
@@ -45,7 +45,7 @@ class HoldCardPayment(Frozen):
     description: str = Field(default="", max_length=500, description="What the customer pays for.")
 
 
-class CaptureCardPayment(Frozen):
+class CaptureCardPayment(FrozenModel):
     """Capture a held payment."""
 
     payment_id: PaymentId = Field(description="The payment's id, as returned by hold_card_payment.")
@@ -54,7 +54,7 @@ class CaptureCardPayment(Frozen):
 
 async def release_card_payment(
     call: StepContext, args: HoldCardPayment, result: CardPayment | None
-) -> Undone | Pending:
+) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
     charge = None if result else _charge(args)
     return await payments.release(call, charge, result)
@@ -80,7 +80,7 @@ async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPay
 
 async def refund_card_payment(
     call: StepContext, args: CaptureCardPayment, result: CardPayment | None
-) -> Undone | Pending:
+) -> UndoResult | Pending:
     """Refund the captured amount."""
     return await payments.refund(call, args.payment_id, args.amount, result)
 
@@ -103,8 +103,8 @@ async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> C
     return await payments.capture(call, args.payment_id, args.amount)
 
 
-def _charge(args: HoldCardPayment) -> Charge:
-    return Charge(
+def _charge(args: HoldCardPayment) -> ChargeRequest:
+    return ChargeRequest(
         tool="hold_card_payment",
         amount=args.amount,
         payment_method=args.payment_method,
@@ -116,29 +116,29 @@ def _charge(args: HoldCardPayment) -> Charge:
 TOOLS = Toolset(hold_card_payment, capture_card_payment)
 
 
-# Stripe's webhooks are only hints. Events may be lost, doubled or reordered, so no status in them is believed: an event
-# only makes a waiting step read the object again.
+# Stripe's webhooks are only hints. Events may be lost, duplicated or reordered, so their status is not trusted: an
+# event only makes a waiting step read the object again.
 
 
 class InvalidWebhook(CountermandError):
     """The request is not a recent event that Stripe has signed."""
 
 
-class _Subject(BaseModel):
+class _WebhookObject(BaseModel):
     id: str = ""
     object: str = ""
     metadata: dict[str, str] | None = None
 
 
-class _Data(BaseModel):
-    object: _Subject
+class _WebhookData(BaseModel):
+    object: _WebhookObject
 
 
-class _Event(BaseModel):
-    data: _Data
+class _WebhookEvent(BaseModel):
+    data: _WebhookData
 
 
-async def completions_in(payload: bytes, signature: str) -> list[Completion]:
+async def completions_in(payload: bytes, signature: str) -> list[StepCompletion]:
     """Verify a Stripe webhook, and return the completions for its steps; empty if no step made the event's object.
 
     Args:
@@ -147,7 +147,7 @@ async def completions_in(payload: bytes, signature: str) -> list[Completion]:
 
     Raises:
         InvalidWebhook: The event is forged, too old or malformed, or no secret is set.
-        ToolError: The event's refund can't be read; answer with an error, so that Stripe sends it again.
+        ToolError: The event's refund can't be read; respond with an error, so that Stripe sends it again.
     """
     subject = _verified(payload, signature).data.object
     metadata = subject.metadata or {}
@@ -155,7 +155,7 @@ async def completions_in(payload: bytes, signature: str) -> list[Completion]:
     if not keys:
         return []
 
-    # ``Completion`` rejects a text that is not the key of a step. No step waits for such an event.
+    # ``StepCompletion`` rejects a text that is not the key of a step. No step waits for such an event.
     with suppress(ValidationError):
         if subject.object == "payment_intent":
             return _payment_completions(keys)
@@ -164,30 +164,30 @@ async def completions_in(payload: bytes, signature: str) -> list[Completion]:
     return []
 
 
-def _payment_completions(step_keys: list[str]) -> list[Completion]:
+def _payment_completions(step_keys: list[str]) -> list[StepCompletion]:
     """Wake both the steps of a payment and their undos. Whichever of them is waiting then reads the payment."""
-    completions: list[Completion] = []
+    completions: list[StepCompletion] = []
     for key in step_keys:
-        completions.append(Completion(key=key, status="changed"))
-        completions.append(Completion(key=undo_key_of(key), status="changed"))
+        completions.append(StepCompletion(key=key, status="changed"))
+        completions.append(StepCompletion(key=undo_key_of(key), status="changed"))
     return completions
 
 
-async def _refund_completion(refund_id: str) -> Completion:
+async def _refund_completion(refund_id: str) -> StepCompletion:
     """Read a refund, and report it to its undo. A refund can fail weeks later, when no undo is left to read it."""
     refund = await with_tool_errors(client().v1.refunds.retrieve_async(refund_id))
     key = metadata_of(refund, KEY_FIELD) or ""
     failure = failure_of(refund)
-    return Completion(key=key, status="failed" if failure else "changed", reason=failure, by="stripe")
+    return StepCompletion(key=key, status="failed" if failure else "changed", reason=failure, by="stripe")
 
 
-def _verified(payload: bytes, signature: str) -> _Event:
+def _verified(payload: bytes, signature: str) -> _WebhookEvent:
     """Parse an event, or raise ``InvalidWebhook`` unless Stripe has signed it recently."""
     secret = current_account().webhook_secret.get_secret_value()
     if not secret:
         raise InvalidWebhook("webhooks are off: set STRIPE_WEBHOOK_SECRET")
     try:
         stripe.WebhookSignature.verify_header(payload.decode(), signature, secret, stripe.Webhook.DEFAULT_TOLERANCE)
-        return _Event.model_validate_json(payload)
+        return _WebhookEvent.model_validate_json(payload)
     except (stripe.SignatureVerificationError, ValueError, TypeError):
         raise InvalidWebhook("this is not a recent event that is signed with STRIPE_WEBHOOK_SECRET") from None

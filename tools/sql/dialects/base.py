@@ -1,8 +1,8 @@
-"""``Dialect``: what the SQL kit needs to know from a database, within one transaction.
+"""``SqlDialect``: what the SQL tools need to know from a database, within one transaction.
 
-Above all, the kit must notice the writes that it has not captured, because an undo would leave them behind. If a call
+Above all, they must detect writes that were not captured, because an undo would leave them behind. If a call
 updates one row of ``orders`` and a trigger adds a row to ``log``, then ``accounted`` has ``{"orders": 1}``, while the
-database has counted a write to ``log`` too. ``stray_writes`` reports that difference.
+database has counted a write to ``log`` too. ``uncaptured_writes`` reports that difference.
 """
 
 from abc import ABC, abstractmethod
@@ -17,7 +17,7 @@ from pydantic_core import to_json
 from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, create_engine
 
 CATALOG = "the catalog"
-"""The name under which ``stray_writes`` reports a write to the database's system tables."""
+"""The name under which ``uncaptured_writes`` reports a write to the database's system tables."""
 
 PASSIVE = frozenset({"NO ACTION", "RESTRICT"})
 """The actions of a foreign key that change no row."""
@@ -52,7 +52,7 @@ def from_column_pairs(pairs: Iterable[Sequence[str]]) -> list[ForeignKey]:
 
 
 @dataclass(frozen=True)
-class TableVersion:
+class TableMetadata:
     """A table as it is defined now.
 
     Attributes:
@@ -69,7 +69,7 @@ class TableVersion:
 
 
 @dataclass(frozen=True)
-class Harmless:
+class IgnoredChangePatterns:
     """Patterns of tables (``audit_log``) and columns (``*.updated_at``) whose changes may outlast an undo."""
 
     patterns: tuple[str, ...] = ()
@@ -79,7 +79,7 @@ class Harmless:
         return any(fnmatchcase(name, pattern) for pattern in self.patterns)
 
 
-class Dialect(ABC):
+class SqlDialect(ABC):
     """One transaction's view of its database.
 
     Attributes:
@@ -103,7 +103,7 @@ class Dialect(ABC):
         """Start the transaction; the database itself rejects any write unless ``writes``."""
 
     @abstractmethod
-    def identify(self, name: str) -> TableVersion | None:
+    def identify(self, name: str) -> TableMetadata | None:
         """Look a table up, and keep migrations away from it until the transaction ends. None if it does not exist."""
 
     @abstractmethod
@@ -112,10 +112,10 @@ class Dialect(ABC):
 
     @abstractmethod
     def watch(self) -> None:
-        """Begin to observe writes, for ``stray_writes``."""
+        """Begin to observe writes, for ``uncaptured_writes``."""
 
     @abstractmethod
-    def stray_writes(self, harmless: Harmless) -> list[str]:
+    def uncaptured_writes(self, harmless: IgnoredChangePatterns) -> list[str]:
         """The tables or columns whose writes since ``watch`` differ from those that are accounted for."""
 
     def unique_indexes(self, name: str) -> Sequence[str]:  # noqa: ARG002 - for subclasses

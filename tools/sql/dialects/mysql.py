@@ -7,8 +7,14 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.wording import as_one_line
-from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion, from_column_pairs
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.tools.sql.dialects.base import (
+    ForeignKey,
+    IgnoredChangePatterns,
+    SqlDialect,
+    TableMetadata,
+    from_column_pairs,
+)
 
 _TRIGGERS = """
 SELECT 1 FROM information_schema.triggers
@@ -25,7 +31,7 @@ WHERE k.referenced_table_name IS NOT NULL HAVING %s IN (child, parent) ORDER BY 
 _WRITES_NOTHING = re.compile(r"[\s(]*(SELECT|SHOW|DESCRIBE|SAVEPOINT|RELEASE|ROLLBACK TO)\b", re.IGNORECASE)
 
 
-class MySQL(Dialect):
+class MySqlDialect(SqlDialect):
     """A transaction on MySQL or MariaDB."""
 
     @override
@@ -39,7 +45,7 @@ class MySQL(Dialect):
             self.connection.exec_driver_sql("START TRANSACTION READ ONLY")
 
     @override
-    def identify(self, name: str) -> TableVersion | None:
+    def identify(self, name: str) -> TableMetadata | None:
         name = name.removeprefix(f"{self.connection.dialect.default_schema_name}.")
         schema, _, table = name.rpartition(".")
         if not inspect(self.connection).has_table(table, schema or None):
@@ -57,7 +63,7 @@ class MySQL(Dialect):
         if self.connection.exec_driver_sql(_TRIGGERS, (schema or None, table)).first():
             unwritable = "it has triggers, and MySQL does not report what they write"
         # No table counts as plain, so the undo of every write is tried before its call commits.
-        return TableVersion(name, version, plain=False, unwritable=unwritable)
+        return TableMetadata(name, version, plain=False, unwritable=unwritable)
 
     @override
     def foreign_keys(self, name: str) -> list[ForeignKey]:
@@ -68,7 +74,7 @@ class MySQL(Dialect):
         event.listen(self.connection, "before_cursor_execute", _refuse_raw_writes, named=True)
 
     @override
-    def stray_writes(self, harmless: Harmless) -> list[str]:
+    def uncaptured_writes(self, harmless: IgnoredChangePatterns) -> list[str]:
         # Whatever could write unnoticed has been refused beforehand, by ``identify`` and ``watch``.
         return []
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, Text, cast
 from typing_extensions import override
 
-from countermand.tools.sql.dialects.base import CATALOG, Dialect, ForeignKey, Harmless, TableVersion
+from countermand.tools.sql.dialects.base import CATALOG, ForeignKey, IgnoredChangePatterns, SqlDialect, TableMetadata
 
 
 def _name(oid: str) -> str:
@@ -58,7 +58,7 @@ _ACTIONS = {
 }
 
 
-class PostgreSQL(Dialect):
+class PostgreSqlDialect(SqlDialect):
     """A transaction on PostgreSQL."""
 
     def __init__(self, connection: Connection) -> None:
@@ -78,14 +78,14 @@ class PostgreSQL(Dialect):
             self.connection.exec_driver_sql("SET TRANSACTION READ ONLY")
 
     @override
-    def identify(self, name: str) -> TableVersion | None:
+    def identify(self, name: str) -> TableMetadata | None:
         oid = self.connection.exec_driver_sql("SELECT to_regclass(%s)::oid", (self.quoted(name),)).scalar()
         if oid is None:
             return None
         # Even a read of no rows takes a lock, for which a migration has to wait until the transaction ends.
         self.connection.exec_driver_sql(f"SELECT FROM {self.quoted(name)} LIMIT 0")
         table = self.connection.exec_driver_sql(_TABLE, (oid,)).one()
-        return TableVersion(table.name, table.version, plain=table.plain)
+        return TableMetadata(table.name, table.version, plain=table.plain)
 
     @override
     def foreign_keys(self, name: str) -> list[ForeignKey]:
@@ -105,20 +105,20 @@ class PostgreSQL(Dialect):
         self._writes_before = self._writes()
 
     @override
-    def stray_writes(self, harmless: Harmless) -> list[str]:
+    def uncaptured_writes(self, harmless: IgnoredChangePatterns) -> list[str]:
         # Deferred triggers would otherwise run after the count.
         self.connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
         surplus = self._writes()
         surplus.subtract(self._writes_before + self.accounted)
 
-        stray: list[str] = []
+        uncaptured: list[str] = []
         for table, rows in sorted(surplus.items()):
             # Fewer writes than were captured means that the images are wrong, which no declaration makes harmless.
             has_too_few = rows < 0
             has_too_many = rows > 0 and table not in harmless
             if has_too_few or has_too_many:
-                stray.append(CATALOG if table.startswith("pg_") else table)
-        return stray
+                uncaptured.append(CATALOG if table.startswith("pg_") else table)
+        return uncaptured
 
     @override
     def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:

@@ -1,6 +1,6 @@
 """SQLite counts the rows that a connection writes, and its authorizer names what a statement may write.
 
-The count is one number for all tables, so it only shows *that* there were stray writes. To say *where*, the dialect
+The count is one number for all tables, so it only shows that some writes were not captured. To locate them, the dialect
 collects suspects: SQLite calls the authorizer for each table and column that a statement or its triggers could write.
 """
 
@@ -14,7 +14,14 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolUnavailable
-from countermand.tools.sql.dialects.base import CATALOG, Dialect, ForeignKey, Harmless, TableVersion, from_column_pairs
+from countermand.tools.sql.dialects.base import (
+    CATALOG,
+    ForeignKey,
+    IgnoredChangePatterns,
+    SqlDialect,
+    TableMetadata,
+    from_column_pairs,
+)
 
 _TABLE = """
 SELECT name, sql, (SELECT * FROM pragma_schema_version) AS version,
@@ -38,7 +45,7 @@ _RESOLVES_CONFLICTS = re.compile(r"ON\s+CONFLICT\s+(REPLACE|IGNORE)", re.IGNOREC
 _WRITES = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
 
 
-class SQLite(Dialect):
+class SqliteDialect(SqlDialect):
     """A transaction on SQLite."""
 
     names_violations = False
@@ -72,14 +79,14 @@ class SQLite(Dialect):
         self.connection.exec_driver_sql("BEGIN IMMEDIATE" if writes else "BEGIN")
 
     @override
-    def identify(self, name: str) -> TableVersion | None:
+    def identify(self, name: str) -> TableMetadata | None:
         table = self.connection.exec_driver_sql(_TABLE, (name.removeprefix("main."),)).first()
         if table is None:
             return None
 
         clause = _RESOLVES_CONFLICTS.search(table.sql)
         unwritable = f"its {clause[0]} drops rows unnoticed" if clause else ""
-        return TableVersion(table.name, str(table.version), plain=not table.triggers, unwritable=unwritable)
+        return TableMetadata(table.name, str(table.version), plain=not table.triggers, unwritable=unwritable)
 
     @override
     def foreign_keys(self, name: str) -> list[ForeignKey]:
@@ -93,11 +100,11 @@ class SQLite(Dialect):
     def watch(self) -> None:
         self._changes_before = self._driver.total_changes
         self._schema_before = self._schema_version()
-        event.listen(self.connection, "before_cursor_execute", self._note_statement, named=True)
-        self._driver.set_authorizer(self._note_access)
+        event.listen(self.connection, "before_cursor_execute", self._record_statement, named=True)
+        self._driver.set_authorizer(self._record_access)
 
     @override
-    def stray_writes(self, harmless: Harmless) -> list[str]:
+    def uncaptured_writes(self, harmless: IgnoredChangePatterns) -> list[str]:
         if self._schema_version() != self._schema_before:
             return [CATALOG]
 
@@ -109,22 +116,22 @@ class SQLite(Dialect):
             # No suspect explains the difference, so it must be in one of the tables that were captured.
             return sorted(self.accounted)
 
-        stray: set[str] = set()
+        uncaptured: set[str] = set()
         for table, column in self._suspects:
             name = f"{table}.{column}" if column else table
             if table not in harmless and name not in harmless:
-                stray.add(name)
-        return sorted(stray)
+                uncaptured.add(name)
+        return sorted(uncaptured)
 
     def _schema_version(self) -> int:
         return self.connection.exec_driver_sql("PRAGMA schema_version").scalar_one()
 
-    def _note_statement(self, *, context: DefaultExecutionContext, **_: object) -> None:
-        """Note for the authorizer whether SQLAlchemy has built the next statement, so that ``Capture`` sees it."""
+    def _record_statement(self, *, context: DefaultExecutionContext, **_: object) -> None:
+        """Tell the authorizer whether SQLAlchemy built the next statement, so that ``ChangeCapture`` sees it."""
         self._statement_is_captured = context.is_crud
 
-    def _note_access(self, action: int, table: str | None, column: str | None, _: object, trigger: str | None) -> int:
-        """The authorizer: allow everything, but note each write that is not captured as a suspect."""
+    def _record_access(self, action: int, table: str | None, column: str | None, _: object, trigger: str | None) -> int:
+        """The authorizer: allow everything, but record each write that is not captured as a suspect."""
         # SQLite keeps its own records, such as the last generated keys, in the tables ``sqlite_…``.
         if action not in _WRITES or not table or table.startswith("sqlite_"):
             return sqlite3.SQLITE_OK

@@ -1,1 +1,4 @@
-"""``countermand chat``."""
+"""``countermand chat``.
+
+May import what ``countermand/cli/commands`` may, and its siblings without a cycle.
+"""

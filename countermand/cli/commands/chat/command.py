@@ -13,14 +13,14 @@ from cyclopts.types import ExistingFile
 
 from countermand.agents.chat.attachments import MAX_ATTACHMENTS
 from countermand.agents.chat.client import (
-    Chat,
+    ChatClient,
     read_session,
 )
 from countermand.agents.chat.session_state import MAX_TEXT
-from countermand.cache.connection import Connection
-from countermand.cache.feed import Feed
-from countermand.cli.commands.chat.terminal import Terminal
-from countermand.cli.options.graphs import Configurable, GraphChoice, Responder, TeamChoice, choose_responder
+from countermand.cache.connection import RedisConnection
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.commands.chat.repl import ChatTerminal
+from countermand.cli.options.graphs import Configurable, GraphChoice, SelectedGraph, TeamChoice, load_selected_graph
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -30,7 +30,7 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.extensions import Simulator
+from countermand.saga.model.toolset_extensions import Simulator
 from countermand.saga.model.types import ID_PATTERN
 
 
@@ -64,23 +64,29 @@ def chat(
     if dry_run and session is not None:
         raise CommandError("--dry-run plans each message by itself, outside any session: omit --session", USAGE)
     # Serving a graph also continues its stalled work, with real effects. A dry run must not do that.
-    responder = choose_responder(graph, team, private=dry_run).configured(configurable)
+    selected = load_selected_graph(graph, team, private=dry_run).configured(configurable)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
-    chosen = responder.choose_model(model) if model or session is None else None
+    chosen = selected.choose_model(model) if model or session is None else None
 
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            talk, simulator = run_in(runner, _connect(stack, responder, session=name, model=chosen))
+            chat_client, simulator = run_in(runner, _connect(stack, selected, session=name, model=chosen))
             # Say an earlier ``chat`` was killed during a turn. If that process served the graph, the turn has stalled,
             # and ``start`` below continues it. So look for such a turn first, or it might end unseen. A graph without a
             # task queue is from an installed package, such as the demo. Workers serve it, so its turns never stall.
-            unfinished = run_in(runner, talk.first_unfinished_turn()) if responder.graph.task_queue else None
-            responder.start()
+            unfinished = run_in(runner, chat_client.first_unfinished_turn()) if selected.graph.task_queue else None
+            selected.start()
 
-            terminal = Terminal(
-                runner, talk, simulator, settings=responder.settings, yes=yes, as_json=json_output, dry_run=dry_run
+            terminal = ChatTerminal(
+                runner,
+                chat_client,
+                simulator,
+                settings=selected.settings,
+                yes=yes,
+                as_json=json_output,
+                dry_run=dry_run,
             )
             if unfinished is not None:
                 terminal.finish_from(unfinished)
@@ -119,18 +125,18 @@ def _check(session: str, messages: tuple[str, ...]) -> None:
 
 
 async def _connect(
-    stack: AsyncExitStack, responder: Responder, *, session: str, model: str | None
-) -> tuple[Chat, Simulator | None]:
+    stack: AsyncExitStack, selected: SelectedGraph, *, session: str, model: str | None
+) -> tuple[ChatClient, Simulator | None]:
     """Connect to a new or an existing session, and to the simulated providers of its tools, if they have any.
 
     An existing session keeps its graph and its model. Raises ``CommandError`` if the options name different ones.
     """
-    settings = responder.settings
-    graph = responder.graph
+    settings = selected.settings
+    graph = selected.graph
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     cipher = load_cipher(settings.state_folder)
-    redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints, settings=settings, tools=responder.tools)
+    redis = await stack.enter_async_context(RedisConnection(endpoints.redis_url, cipher=cipher))
+    client = await connect(endpoints, settings=settings, tools=selected.tools)
 
     began = await read_session(client, session)
     if began is not None:
@@ -149,15 +155,15 @@ async def _connect(
             )
         model = began.model
 
-    talk = Chat(
+    chat_client = ChatClient(
         client=client,
         task_queue=graph.task_queue or endpoints.task_queue,
         session=session,
         graph=graph,
-        model=responder.choose_model(None) if model is None else model,
+        model=selected.choose_model(None) if model is None else model,
         options=options_of(settings),
-        feed=Feed(redis),
+        feed=SessionFeed(redis),
     )
-    if simulator := responder.tools.simulator_for(graph.tools, endpoints.world_url):
+    if simulator := selected.tools.simulator_for(graph.tools, endpoints.world_url):
         stack.push_async_callback(simulator.aclose)
-    return talk, simulator
+    return chat_client, simulator

@@ -12,29 +12,29 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.chat.turn import INTERRUPT
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.saga.model.conflicts import in_words
+from countermand.saga.model.exception_formatting import as_time, as_title
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import ApprovalRequest, Compensation, PlanLine, SagaReport, SagaState
-from countermand.saga.model.types import JsonObject, Outcome
-from countermand.saga.model.wording import as_time, as_title
-from countermand.saga.revocation.preview import Prospect, SagaPreview
+from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, DryRunStep, SagaReport, SagaState
+from countermand.saga.model.types import CallOutcome, JsonObject
+from countermand.saga.revocation.preview import ExpectedOutcome, SagaPreview
 
 _OUTCOMES = {
     None: ("running …", "yellow"),
-    Outcome.DONE: ("done", "green"),
-    Outcome.REFUSED: ("refused", "red"),
-    Outcome.UNKNOWN: ("unknown", "magenta"),
+    CallOutcome.DONE: ("done", "green"),
+    CallOutcome.REFUSED: ("refused", "red"),
+    CallOutcome.UNKNOWN: ("unknown", "magenta"),
 }
 _UNDOS = {
-    Compensation.NONE: ("", ""),
-    Compensation.PENDING: ("to be undone", "yellow"),
-    Compensation.DONE: ("undone", "cyan"),
-    Compensation.NOOP: ("nothing to undo", "cyan"),
-    Compensation.FAILED: ("UNDO FAILED", "bold red"),
+    CompensationStatus.NONE: ("", ""),
+    CompensationStatus.PENDING: ("to be undone", "yellow"),
+    CompensationStatus.DONE: ("undone", "cyan"),
+    CompensationStatus.NOOP: ("nothing to undo", "cyan"),
+    CompensationStatus.FAILED: ("UNDO FAILED", "bold red"),
 }
 
 NOTHING_DONE = "Dry run: nothing was done."
@@ -65,7 +65,7 @@ def show_answer(console: Console, text: str) -> None:
 # Live display of a saga's steps while they run and while they are undone.
 
 
-class LiveSteps:
+class LiveStepDisplay:
     """Shows a saga's steps on a terminal. Prints nothing in a pipe.
 
     Args:
@@ -107,7 +107,7 @@ class LiveSteps:
 
 
 def _table(report: SagaReport) -> Table:
-    """Lay out a saga's steps: number, tool, outcome, and the undo with its place in the order of undos."""
+    """Lay out a saga's steps: number, tool, outcome, and the undo with its position in the rollback."""
     pending_steps = {pending.step_no for pending in report.pending}
     table = Table.grid(padding=(0, 2))
     for step in report.steps:
@@ -123,7 +123,7 @@ def _table(report: SagaReport) -> Table:
         if undo and step.undo_no:
             undo += f" ({step.undo_no})"
 
-        is_gone = step.compensation in {Compensation.DONE, Compensation.NOOP}
+        is_gone = step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}
         # The style is on a span, so that the cell's padding is not struck through.
         tool = Text().append(step.tool, "dim strike" if is_gone else "")
         table.add_row(
@@ -138,10 +138,10 @@ def _table(report: SagaReport) -> Table:
 def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     """Ask the user about a waiting call, and return whether it is granted, with the reason to record.
 
-    Anything but yes means no. If the request is a graph's question, any answer grants it, and becomes the reason.
+    Anything but yes means no. If the request is a graph's interrupt, any answer grants it, and becomes the reason.
     """
     describe(console, request)
-    if _is_question(request):
+    if _is_interrupt(request):
         # The answer is sent as the decision's reason, which may be no longer than this.
         answer = _read("Your answer (leave it empty to stop): ")[:1000]
         return bool(answer), answer
@@ -149,7 +149,7 @@ def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
     return is_granted, ""
 
 
-def _is_question(request: ApprovalRequest) -> bool:
+def _is_interrupt(request: ApprovalRequest) -> bool:
     """Whether a request stands for a graph's ``interrupt()``, and not for a tool call."""
     return request.tool == INTERRUPT and request.rule == INTERRUPT
 
@@ -168,8 +168,8 @@ def _read(prompt: str) -> str:
 
 def describe(console: Console, request: ApprovalRequest) -> None:
     """Show what waits for the user's decision. ``approvals list`` has the details for operators."""
-    if _is_question(request):
-        _describe_question(console, request.args.get("question"))
+    if _is_interrupt(request):
+        _describe_interrupt(console, request.args.get("question"))
     else:
         _describe_call(console, request)
 
@@ -181,7 +181,7 @@ def describe(console: Console, request: ApprovalRequest) -> None:
     console.print(f"This waits for an answer until {as_time(request.expires)}.", style="dim")
 
 
-def _describe_question(console: Console, question: JsonValue) -> None:
+def _describe_interrupt(console: Console, question: JsonValue) -> None:
     if isinstance(question, dict):
         console.print("The agent asks:", style="bold")
         _print_fields(console, question)
@@ -235,11 +235,11 @@ def how_to_grant(request: ApprovalRequest) -> str:
 
 
 def show_undo_preview(console: Console, order: SagaPreview) -> None:
-    """Say what taking an order back would do."""
+    """Show what revoking an order would do."""
     console.print(one_line(f"Your last order: {order.summary}"), style="bold", soft_wrap=True)
     for step in order.deciding_steps:
         console.print(f"  {one_line(step.for_customer)}", soft_wrap=True)
-    if order.prospect is not Prospect.UNDO:
+    if order.prospect is not ExpectedOutcome.UNDO:
         console.print("This order can't be undone here, so nothing was changed.")
         _refer_to_operator(console, f"countermand saga revoke {order.id} --dry-run")
     elif money := _money_of(order):
@@ -247,12 +247,12 @@ def show_undo_preview(console: Console, order: SagaPreview) -> None:
 
 
 def show_undo_result(console: Console, order: SagaPreview) -> None:
-    """Say what taking an order back has done."""
+    """Show the result of revoking an order."""
     if order.state not in {SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}:
         console.print("Your order was not undone." if order.state is None else "Your order is not fully undone yet.")
         _refer_to_operator(console, f"countermand saga show {order.id}")
         return
-    kept = [step.title for step in order.steps if step.prospect is Prospect.IRREVERSIBLE]
+    kept = [step.title for step in order.steps if step.prospect is ExpectedOutcome.IRREVERSIBLE]
     if order.state is SagaState.COMPENSATED:
         outcome = "Your order is undone."
     elif kept:
@@ -264,7 +264,7 @@ def show_undo_result(console: Console, order: SagaPreview) -> None:
 
 
 def ask_to_undo_order(console: Console) -> bool:
-    """Ask whether to take the order back. Anything but yes means no."""
+    """Ask whether to revoke the order. Anything but yes means no."""
     console.print("Undo this order? [y/N] ", end="")
     return _read("").lower() in {"y", "yes"}
 
@@ -289,7 +289,7 @@ def show_plan(console: Console, result: TurnResult) -> None:
     console.print(NOTHING_DONE)
 
 
-def plan_table(plan: Iterable[PlanLine]) -> Table:
+def plan_table(plan: Iterable[DryRunStep]) -> Table:
     """The planned steps, with the point after which nothing can be undone."""
     table = Table("step", "agent", "call", "price", "undo", "approval")
     for line in plan:

@@ -4,7 +4,7 @@ import { data } from "./api.js";
 import { act, app, go, may, newId } from "./app.js";
 import { elements, h, icon } from "./dom.js";
 import { branch, editButton, editForm, isEdited, remains } from "./edit.js";
-import { isUndoable, undoButton } from "./revocations.js";
+import { isRevocable, revokeButton } from "./revocations.js";
 import { planned } from "./plan.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
@@ -130,7 +130,7 @@ function turnView(saga, words, next, session) {
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
       h("p", { class: "answer" }, "Since then, the rollback has finished."),
-    session && !continued && isUndoable(saga) && undoButton("Undo …", { id: saga.transaction || saga.id }, "again"),
+    session && !continued && isRevocable(saga) && revokeButton("Revoke …", { id: saga.transaction || saga.id }, "again"),
     session &&
       saga.text &&
       !next &&

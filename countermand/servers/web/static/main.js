@@ -10,7 +10,7 @@ import { orders } from "./orders.js";
 import { residuals, undecided } from "./residuals.js";
 import { revocation } from "./revocations.js";
 import { saga } from "./sagas.js";
-import { swarm, swarms } from "./swarms.js";
+import { batch, batches } from "./batches.js";
 
 const PAGES = [
   [/^\/(?:chat)?$/, chat],
@@ -20,8 +20,8 @@ const PAGES = [
   [/^\/approvals$/, approvals],
   [/^\/residuals$/, residuals],
   [/^\/revocations\/(.+)$/, revocation],
-  [/^\/swarms$/, swarms],
-  [/^\/swarms\/(.+)$/, swarm],
+  [/^\/batches$/, batches],
+  [/^\/batches\/(.+)$/, batch],
 ];
 
 const NAVIGATION = [
@@ -29,7 +29,7 @@ const NAVIGATION = [
   ["/sagas", "Orders", "view"],
   ["/approvals", "Approvals", "inspect", () => data.get("approvals")?.approvals?.length],
   ["/residuals", "Residuals", "inspect", undecided],
-  ["/swarms", "Batches", "inspect"],
+  ["/batches", "Batches", "inspect"],
 ];
 
 // Why the server does not show the page at an address.

@@ -5,7 +5,7 @@ import { app, go, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { charts } from "./charts.js";
 import { h, icon } from "./dom.js";
-import { undoButton } from "./revocations.js";
+import { revokeButton } from "./revocations.js";
 import { STATES, badge, moment, sagaLink } from "./words.js";
 
 const TILES = ["open", "committed", "kept", "compensating", "compensated", "partly_compensated", "needs_attention"];
@@ -45,7 +45,7 @@ function topic() {
 function undoControls(lines) {
   const isFiltered = Object.keys(filters()).length > 0 && !search().state;
   const lasts = lines.some(({ state }) => state === "committed" || state === "kept");
-  return may("operate") && isFiltered && lasts && h("div", { class: "controls" }, undoButton("Undo these orders …", filters()));
+  return may("operate") && isFiltered && lasts && h("div", { class: "controls" }, revokeButton("Revoke these orders …", filters()));
 }
 
 export const orders = {

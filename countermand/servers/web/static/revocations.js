@@ -1,4 +1,4 @@
-// Taking back committed orders: the preview, its confirmation, the job's progress and its report.
+// Revoking committed orders: the preview, its confirmation, the job's progress and its report.
 
 import { get } from "./api.js";
 import { act, app, go, may } from "./app.js";
@@ -18,7 +18,7 @@ const PROSPECTS = {
 const HEADINGS = {
   previewing: "Looking at the orders",
   previewed: "Preview",
-  revoking: "Undoing",
+  revoking: "Revoking",
   stopped: "Stopped",
   done: "Report",
   unconfirmed: "Nothing was changed",
@@ -30,7 +30,7 @@ const POLL_MILLISECONDS = 700;
 let shown = { job: "" };
 
 /** A button that previews the revocation of a selection. */
-export function undoButton(text, selection, kind = "") {
+export function revokeButton(text, selection, kind = "") {
   const start = async ({ currentTarget: button }) => {
     button.disabled = true;
     const started = await act("revocations", selection);
@@ -40,8 +40,8 @@ export function undoButton(text, selection, kind = "") {
   return h("button", { type: "button", class: kind, "data-key": "undo", onclick: start }, icon("back"), text);
 }
 
-/** Whether the user may take a saga back, and it has something to undo. */
-export function isUndoable({ state, steps }) {
+/** Whether the user may revoke a saga, and it has something to undo. */
+export function isRevocable({ state, steps }) {
   const hasUndo = steps.some((step) => step.effect === "compensable" && step.outcome !== "refused");
   return app.me.undoes && ["committed", "kept"].includes(state) && hasUndo;
 }
@@ -60,13 +60,13 @@ async function watch(job) {
 }
 
 export const revocation = {
-  title: () => "Undo",
+  title: () => "Revoke",
   // The live connection tells when the session has ended.
   topics: () => ["overview"],
   view(job) {
     if (shown.job !== job) watch(job);
     const { found, problem } = shown;
-    if (problem) return [h("h1", null, "Undo"), empty("Nothing to show here", problem.message, "lock")];
+    if (problem) return [h("h1", null, "Revoke"), empty("Nothing to show here", problem.message, "lock")];
     if (!found) return [h("h1", null, HEADINGS.previewing)];
     const listed = found.problems.length + found.others.length;
     const all = total(found.preview);
@@ -136,7 +136,7 @@ function controls(job, { phase, preview, four_eyes: fourEyes }) {
       { class: "decide", "data-key": phase, onsubmit: confirm },
       h("input", { name: "reason", "aria-label": "Reason", placeholder: "Reason, for the audit log", maxlength: 1000 }),
       button("stop", "Discard"),
-      h("button", { class: "danger" }, `Undo ${count(preview.sagas.undo, "order")}`),
+      h("button", { class: "danger" }, `Revoke ${count(preview.sagas.undo, "order")}`),
     ),
   ];
 }

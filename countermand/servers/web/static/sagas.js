@@ -4,7 +4,7 @@ import { data, get } from "./api.js";
 import { act, app, may } from "./app.js";
 import { h, icon } from "./dom.js";
 import { residualForm } from "./residuals.js";
-import { isUndoable, undoButton } from "./revocations.js";
+import { isRevocable, revokeButton } from "./revocations.js";
 import { spoken, summary, track } from "./track.js";
 import { badge, moment, ordinal, stateOf, title } from "./words.js";
 
@@ -78,7 +78,7 @@ function links(shown) {
 
 function actions(shown) {
   if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
-  return isUndoable(shown) && h("div", { class: "controls" }, undoButton("Undo this order …", { id: shown.transaction || shown.id }));
+  return isRevocable(shown) && h("div", { class: "controls" }, revokeButton("Revoke this order …", { id: shown.transaction || shown.id }));
 }
 
 /** Stops a running saga. */

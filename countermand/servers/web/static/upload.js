@@ -39,7 +39,7 @@ async function choose({ target }) {
 }
 
 async function textOf(file) {
-  if (file.size > MAX_BYTES) return notice(`${file.name} is larger than 4 MB: use countermand swarm run`);
+  if (file.size > MAX_BYTES) return notice(`${file.name} is larger than 4 MB: use countermand batch run`);
   try {
     return new TextDecoder("utf-8", { fatal: true }).decode(await file.arrayBuffer());
   } catch {
@@ -69,7 +69,7 @@ function preview(file) {
     event.target.disabled = false;
     if (!started) return;
     chosen = null;
-    go(`/swarms/${started.batch}`);
+    go(`/batches/${started.batch}`);
     if (!started.started) notice("Every line of this file has run before, so nothing was started.");
   };
   return [

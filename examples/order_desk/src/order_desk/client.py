@@ -20,7 +20,7 @@ from typing import TypeVar
 import httpx2
 from pydantic import BaseModel, ValidationError
 
-from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.testing import simulator_url
 from countermand.tools import ProbeAnswer
 from order_desk.world.errors import ErrorBody, ErrorDetail
@@ -152,19 +152,19 @@ async def undo(operation: str, model: type[ResponseT], call_key: str, undo_key: 
     return _parsed(operation, await _send(operation, "POST", body=body, key=undo_key), model)
 
 
-def as_undone(result: common.UndoResult[ResponseT], detail: str = "") -> Undone:
+def as_undone(result: common.UndoResponse[ResponseT], detail: str = "") -> UndoResult:
     """Convert a provider's undo result to the saga's."""
-    return Undone(effective=result.outcome == "done", detail=detail)
+    return UndoResult(effective=result.outcome == "done", detail=detail)
 
 
 async def probe(
     operation: str, call_key: str, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
-) -> Probed[ResultT]:
+) -> ProbeResult[ResultT]:
     """Ask whether a step's forward call landed; ``to_result`` converts the provider's result to the tool's."""
     probed = await _probe(operation, call_key)
     if probed.status == "landed":
-        return Probed(ProbeAnswer.LANDED, to_result(model.model_validate(probed.result)))
-    return Probed(ProbeAnswer(probed.status))
+        return ProbeResult(ProbeAnswer.LANDED, to_result(model.model_validate(probed.result)))
+    return ProbeResult(ProbeAnswer(probed.status))
 
 
 async def _probe(operation: str, key: str) -> common.ProbeResult:

@@ -10,13 +10,13 @@ from pydantic import Field
 from countermand import (
     Cost,
     Execution,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Monitoring,
-    Probed,
+    ProbeResult,
     StepContext,
     ToolUnavailable,
-    Undone,
+    UndoResult,
     compensable,
 )
 from countermand.tools import ListedEffect
@@ -24,7 +24,7 @@ from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_total
 from order_desk.world.models import cloud as wire
-from order_desk.world.models.common import Page, UndoResult
+from order_desk.world.models.common import Page, UndoResponse
 
 _ACTIVE = {"provisioning", "ready"}
 
@@ -32,7 +32,7 @@ POLL_INTERVAL = timedelta(seconds=0.2)
 """Time between two status checks of a cluster that is being provisioned."""
 
 
-class Cluster(Frozen):
+class Cluster(FrozenModel):
     """A cluster; its status is ``ready`` when the tool returns."""
 
     cluster_id: Identifier
@@ -40,7 +40,7 @@ class Cluster(Frozen):
     status: str
 
 
-class LoadBalancer(Frozen):
+class LoadBalancer(FrozenModel):
     """A load balancer and its address."""
 
     load_balancer_id: Identifier
@@ -48,16 +48,18 @@ class LoadBalancer(Frozen):
     address: str
 
 
-async def terminate_cluster(call_key: str, undo_key: str) -> Undone:
+async def terminate_cluster(call_key: str, undo_key: str) -> UndoResult:
     """Terminate the cluster."""
-    return client.as_undone(await client.undo("cloud.terminate_cluster", UndoResult[wire.Cluster], call_key, undo_key))
+    return client.as_undone(
+        await client.undo("cloud.terminate_cluster", UndoResponse[wire.Cluster], call_key, undo_key)
+    )
 
 
-async def _find_cluster(call_key: str) -> Probed[Cluster]:
+async def _find_cluster(call_key: str) -> ProbeResult[Cluster]:
     probed = await client.probe("cloud.create_cluster", call_key, wire.Cluster, _cluster)
     if probed.result is None:
         return probed
-    return Probed(probed.answer, await _when_ready(probed.result))
+    return ProbeResult(probed.answer, await _when_ready(probed.result))
 
 
 async def _list_clusters() -> list[ListedEffect]:
@@ -97,14 +99,14 @@ async def provision_cluster(
     return await _when_ready(_cluster(made))
 
 
-async def delete_load_balancer(call_key: str, undo_key: str) -> Undone:
+async def delete_load_balancer(call_key: str, undo_key: str) -> UndoResult:
     """Delete the load balancer."""
     return client.as_undone(
-        await client.undo("cloud.delete_load_balancer", UndoResult[wire.LoadBalancer], call_key, undo_key)
+        await client.undo("cloud.delete_load_balancer", UndoResponse[wire.LoadBalancer], call_key, undo_key)
     )
 
 
-async def _find_load_balancer(call_key: str) -> Probed[LoadBalancer]:
+async def _find_load_balancer(call_key: str) -> ProbeResult[LoadBalancer]:
     return await client.probe("cloud.create_load_balancer", call_key, wire.LoadBalancer, _load_balancer)
 
 

@@ -7,12 +7,12 @@ from pydantic import EmailStr, Field
 
 from countermand import (
     Execution,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Money,
     Monitoring,
-    Probed,
-    Undone,
+    ProbeResult,
+    UndoResult,
     compensable,
     read_only,
 )
@@ -20,13 +20,13 @@ from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import HostName, Identifier, Price
 from order_desk.world.models import inventory as wire
-from order_desk.world.models.common import Page, UndoResult
+from order_desk.world.models.common import Page, UndoResponse
 
 Plan = Literal["small", "medium", "large"]
 Region = Literal["eu-west", "eu-north", "us-east", "ap-south"]
 
 
-class QuoteOrder(Frozen):
+class QuoteOrder(FrozenModel):
     """The customer's order."""
 
     plan: Plan = Field(description="Size of the environment.")
@@ -37,7 +37,7 @@ class QuoteOrder(Frozen):
     quantity: int = Field(default=1, ge=1, le=100, description="Number of machines in the environment.")
 
 
-class QuoteLine(Frozen):
+class QuoteLine(FrozenModel):
     """One line of a quote."""
 
     item: str
@@ -45,7 +45,7 @@ class QuoteLine(Frozen):
     price: Price
 
 
-class Quote(Frozen):
+class Quote(FrozenModel):
     """A priced order; amounts come only from the catalogue."""
 
     quote_id: Identifier
@@ -54,7 +54,7 @@ class Quote(Frozen):
     total: Price
 
 
-class Reservation(Frozen):
+class Reservation(FrozenModel):
     """Reserved stock."""
 
     reservation_id: Identifier
@@ -95,12 +95,12 @@ async def quote_total(quote_id: str) -> Money:
     return (await find_quote(quote_id)).total
 
 
-async def release_stock(call_key: str, undo_key: str) -> Undone:
+async def release_stock(call_key: str, undo_key: str) -> UndoResult:
     """Release the reserved machines."""
-    return client.as_undone(await client.undo("inventory.release", UndoResult[wire.Reservation], call_key, undo_key))
+    return client.as_undone(await client.undo("inventory.release", UndoResponse[wire.Reservation], call_key, undo_key))
 
 
-async def _find_reservation(call_key: str) -> Probed[Reservation]:
+async def _find_reservation(call_key: str) -> ProbeResult[Reservation]:
     return await client.probe("inventory.reserve", call_key, wire.Reservation, _reservation)
 
 

@@ -13,22 +13,36 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 from countermand import (
     Cost,
     Execution,
-    Frozen,
+    FrozenModel,
     Guarantees,
     Monitoring,
     Pending,
     StepContext,
     Toolset,
-    Undone,
+    UndoResult,
     compensable,
     irreversible,
 )
 from countermand.tools.providers.aws import TOOLS as AWS
-from countermand.tools.providers.aws import Instances, Launch, find_launch, launch, list_instances, terminate
+from countermand.tools.providers.aws import (
+    LaunchedInstances,
+    LaunchSpec,
+    find_launch,
+    launch,
+    list_instances,
+    terminate,
+)
 from countermand.tools.providers.mail import TOOLS as MAIL
 from countermand.tools.providers.mail import SentMail, send
 from countermand.tools.providers.stripe import TOOLS as STRIPE
-from countermand.tools.providers.stripe import CardPayment, Charge, authorize, find_authorization, list_holds, release
+from countermand.tools.providers.stripe import (
+    CardPayment,
+    ChargeRequest,
+    authorize,
+    find_authorization,
+    list_holds,
+    release,
+)
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
@@ -48,7 +62,7 @@ class OrderSettings(BaseSettings):
     subnet_id: str | None = None
 
 
-class OfQuote(Frozen):
+class OfQuote(FrozenModel):
     """A call for a confirmed quote."""
 
     quote_id: Identifier = Field(description="The quote's id, as returned by quote_order.")
@@ -60,8 +74,8 @@ class HoldOrderPayment(OfQuote):
     payment_method: PaymentMethod = Field(default="pm_card_visa", description="Stripe's id of the payment method.")
 
 
-async def _charge(args: HoldOrderPayment) -> Charge:
-    return Charge(
+async def _charge(args: HoldOrderPayment) -> ChargeRequest:
+    return ChargeRequest(
         tool="hold_order_payment",
         amount=await quote_total(args.quote_id),
         payment_method=args.payment_method,
@@ -71,7 +85,7 @@ async def _charge(args: HoldOrderPayment) -> Charge:
 
 async def release_order_payment(
     call: StepContext, args: HoldOrderPayment, result: CardPayment | None
-) -> Undone | Pending:
+) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
     return await release(call, None if result else await _charge(args), result)
 
@@ -90,7 +104,9 @@ async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardP
     return await authorize(call, await _charge(args))
 
 
-async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone | Pending:
+async def terminate_environment(
+    call: StepContext, _args: OfQuote, result: LaunchedInstances | None
+) -> UndoResult | Pending:
     """Terminate the environment's instances."""
     return await terminate(call, result)
 
@@ -103,10 +119,10 @@ async def terminate_environment(call: StepContext, _args: OfQuote, result: Insta
     execution=Execution(timeout=timedelta(seconds=15), provider="ec2"),
     monitoring=Monitoring(list_effects=partial(list_instances, "launch_environment")),
 )
-async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
+async def launch_environment(call: StepContext, args: OfQuote) -> LaunchedInstances:
     """Launch the instances of a quote."""
     order, settings = (await find_quote(args.quote_id)).order, OrderSettings()
-    wanted = Launch(
+    wanted = LaunchSpec(
         tool="launch_environment",
         image_id=settings.image_id,
         instance_type=INSTANCE_TYPES[order.plan],

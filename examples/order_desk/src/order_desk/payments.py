@@ -5,24 +5,35 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import Cost, Execution, Frozen, Guarantees, Money, Monitoring, Probed, StepContext, Undone, compensable
+from countermand import (
+    Cost,
+    Execution,
+    FrozenModel,
+    Guarantees,
+    Money,
+    Monitoring,
+    ProbeResult,
+    StepContext,
+    UndoResult,
+    compensable,
+)
 from countermand.tools import EffectStatus, ListedEffect, derive_key
 from order_desk import client
 from order_desk.fields import Identifier, Price
 from order_desk.inventory import find_quote, quote_total
 from order_desk.world.models import payments as wire
-from order_desk.world.models.common import Page, UndoResult
+from order_desk.world.models.common import Page, UndoResponse
 
 
 # LangChain ignores an unknown argument unless the schema forbids it. A misspelled card would charge the default one.
-class AuthorizePayment(Frozen):
+class AuthorizePayment(FrozenModel):
     """Authorize the quote's total on the customer's card."""
 
     quote_id: Identifier = Field(description="The quote's id; its total is the authorized amount.")
     card_token: Identifier = Field(default="tok_visa", description="Token of the customer's card at the provider.")
 
 
-class Payment(Frozen):
+class Payment(FrozenModel):
     """A payment at the provider."""
 
     payment_id: Identifier
@@ -30,10 +41,10 @@ class Payment(Frozen):
     total: Price
 
 
-async def void_or_refund_payment(call_key: str, undo_key: str) -> Undone:
+async def void_or_refund_payment(call_key: str, undo_key: str) -> UndoResult:
     """Void the authorization, or refund the payment if it has been captured since."""
     try:
-        voided = await client.undo("payments.void", UndoResult[wire.Payment], call_key, undo_key)
+        voided = await client.undo("payments.void", UndoResponse[wire.Payment], call_key, undo_key)
         if voided.outcome == "done":
             return client.as_undone(voided, "hold released")
     except client.Refused as refused:
@@ -41,11 +52,11 @@ async def void_or_refund_payment(call_key: str, undo_key: str) -> Undone:
             raise
     # Also needed if there was nothing to void: it reports the refund of an earlier attempt whose response was lost.
     return _refunded(
-        await client.undo("payments.refund", UndoResult[wire.RefundAnswer], call_key, derive_key(undo_key, "refund"))
+        await client.undo("payments.refund", UndoResponse[wire.RefundAnswer], call_key, derive_key(undo_key, "refund"))
     )
 
 
-async def _find_payment(call_key: str) -> Probed[Payment]:
+async def _find_payment(call_key: str) -> ProbeResult[Payment]:
     return await client.probe("payments.authorize", call_key, wire.Payment, _payment)
 
 
@@ -92,12 +103,12 @@ async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str
     return _payment(made)
 
 
-async def refund_payment(call_key: str, undo_key: str) -> Undone:
+async def refund_payment(call_key: str, undo_key: str) -> UndoResult:
     """Refund the captured amount."""
-    return _refunded(await client.undo("payments.refund", UndoResult[wire.RefundAnswer], call_key, undo_key))
+    return _refunded(await client.undo("payments.refund", UndoResponse[wire.RefundAnswer], call_key, undo_key))
 
 
-async def _find_capture(call_key: str) -> Probed[Payment]:
+async def _find_capture(call_key: str) -> ProbeResult[Payment]:
     return await client.probe("payments.capture", call_key, wire.Payment, _payment)
 
 
@@ -143,5 +154,5 @@ def _payment(made: wire.Payment) -> Payment:
     return Payment(payment_id=made.id, status=made.status, total=Money(amount=amount, currency=made.currency))
 
 
-def _refunded(refund: UndoResult[wire.RefundAnswer]) -> Undone:
+def _refunded(refund: UndoResponse[wire.RefundAnswer]) -> UndoResult:
     return client.as_undone(refund, f"refund {refund.result.id} {refund.result.status}" if refund.result else "")

@@ -9,7 +9,7 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import Execution, Frozen, Guarantees, StepContext, compensable, restorable
+from countermand import Execution, FrozenModel, Guarantees, StepContext, compensable, restorable
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.world.models import support as wire
@@ -21,7 +21,7 @@ _GUARANTEES = Guarantees(late_calls_within=timedelta(seconds=10))
 """The simulated provider has no gateway that would hold a request for minutes."""
 
 
-class Ticket(Frozen):
+class Ticket(FrozenModel):
     """An open support ticket."""
 
     ticket_id: Identifier

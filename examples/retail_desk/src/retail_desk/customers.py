@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from countermand import Frozen
+from countermand import FrozenModel
 from countermand.tools.sql import Rows, sql_tool
 from retail_desk.desk import SHOP
 from retail_desk.models import Address, Handover, User
@@ -14,7 +14,7 @@ class ModifyUserAddress(Address):
     user_id: str
 
 
-class TransferToHumanAgents(Frozen):
+class TransferToHumanAgents(FrozenModel):
     """Hand the conversation over to a person."""
 
     summary: str = Field(min_length=1, max_length=2000, description="What the customer wants, and what was tried.")

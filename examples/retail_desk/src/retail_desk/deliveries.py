@@ -1,12 +1,12 @@
 """Tools for delivered orders: one return or one exchange per order."""
 
-from countermand import Frozen, Trust
+from countermand import FrozenModel, Trust
 from countermand.tools.sql import Rows, sql_tool
 from retail_desk.desk import OWN_ORDER, SHOP, payment_method, price_difference, replaced, require, require_items
 from retail_desk.models import CATALOGUE_ITEMS, ItemIds, Order, OrderId
 
 
-class ReturnDeliveredOrderItems(Frozen):
+class ReturnDeliveredOrderItems(FrozenModel):
     """Return items. The refund goes to the original payment method or to a gift card."""
 
     order_id: OrderId
@@ -14,7 +14,7 @@ class ReturnDeliveredOrderItems(Frozen):
     payment_method_id: str
 
 
-class ExchangeDeliveredOrderItems(Frozen):
+class ExchangeDeliveredOrderItems(FrozenModel):
     """Exchange items for other variants. ``new_item_ids`` are in the same order as ``item_ids``."""
 
     order_id: OrderId

@@ -2,19 +2,19 @@
 
 from pydantic import EmailStr, Field
 
-from countermand import Frozen, ToolRefused, Trust
+from countermand import FrozenModel, ToolRefused, Trust
 from countermand.tools.sql import Row, Rows, sql_tool
 from retail_desk.desk import OWN_ORDER, SHOP
 from retail_desk.models import Order, OrderId, PaymentMethod, User, Variant
 
 
-class FindUserByEmail(Frozen):
+class FindUserByEmail(FrozenModel):
     """Find a customer by e-mail address."""
 
     email: EmailStr
 
 
-class FindUserByNameAndZip(Frozen):
+class FindUserByNameAndZip(FrozenModel):
     """Find a customer by name and postal code."""
 
     first_name: str
@@ -22,41 +22,41 @@ class FindUserByNameAndZip(Frozen):
     zip: str
 
 
-class GetUser(Frozen):
+class GetUser(FrozenModel):
     """Read a customer."""
 
     user_id: str
 
 
-class GetOrder(Frozen):
+class GetOrder(FrozenModel):
     """Read an order."""
 
     order_id: OrderId
 
 
-class GetProduct(Frozen):
+class GetProduct(FrozenModel):
     """Read a product."""
 
     product_id: str = Field(description="The product's id; not an item id.")
 
 
-class GetItem(Frozen):
+class GetItem(FrozenModel):
     """Read an item."""
 
     item_id: str
 
 
-class ListProducts(Frozen):
+class ListProducts(FrozenModel):
     """List all products."""
 
 
-class FoundUser(Frozen):
+class FoundUser(FrozenModel):
     """A customer's id."""
 
     user_id: str
 
 
-class UserDetails(Frozen):
+class UserDetails(FrozenModel):
     """A customer, with all payment methods and the ids of all orders."""
 
     user: User
@@ -64,7 +64,7 @@ class UserDetails(Frozen):
     orders: tuple[str, ...]
 
 
-class Product(Frozen):
+class Product(FrozenModel):
     """A product with all its variants."""
 
     product_id: str
@@ -72,7 +72,7 @@ class Product(Frozen):
     variants: tuple[Variant, ...]
 
 
-class Products(Frozen):
+class Products(FrozenModel):
     """The ids of all products, by name."""
 
     product_ids: dict[str, str]

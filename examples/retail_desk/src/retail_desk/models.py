@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from countermand import Frozen
+from countermand import FrozenModel
 
 OrderId = Annotated[str, Field(description="The order's id, with its number sign: #W0000000.")]
 ItemIds = Annotated[tuple[str, ...], Field(min_length=1, max_length=50)]
@@ -16,7 +16,7 @@ CATALOGUE_ITEMS = {"item_ids": None, "new_item_ids": None}
 Options = dict[str, str]
 
 
-class Variant(Frozen):
+class Variant(FrozenModel):
     """A product in a specific colour, size, and so on."""
 
     item_id: str
@@ -27,7 +27,7 @@ class Variant(Frozen):
     available: bool
 
 
-class Address(Frozen):
+class Address(FrozenModel):
     """A postal address."""
 
     address1: str = Field(min_length=1)
@@ -38,7 +38,7 @@ class Address(Frozen):
     zip: str = Field(min_length=1)
 
 
-class User(Frozen):
+class User(FrozenModel):
     """A customer."""
 
     user_id: str
@@ -48,7 +48,7 @@ class User(Frozen):
     address: Address
 
 
-class PaymentMethod(Frozen):
+class PaymentMethod(FrozenModel):
     """A payment method. ``balance`` is the balance of a gift card in cents; other methods have none."""
 
     payment_method_id: str
@@ -59,7 +59,7 @@ class PaymentMethod(Frozen):
     balance: int | None = None
 
 
-class Line(Frozen):
+class Line(FrozenModel):
     """One ordered item, at the price when it was ordered (cents)."""
 
     name: str
@@ -69,7 +69,7 @@ class Line(Frozen):
     options: Options
 
 
-class Payment(Frozen):
+class Payment(FrozenModel):
     """A payment or refund, in cents."""
 
     transaction_type: Literal["payment", "refund"]
@@ -77,14 +77,14 @@ class Payment(Frozen):
     payment_method_id: str
 
 
-class Fulfillment(Frozen):
+class Fulfillment(FrozenModel):
     """Shipped items and their tracking ids."""
 
     tracking_id: tuple[str, ...]
     item_ids: tuple[str, ...]
 
 
-class Order(Frozen):
+class Order(FrozenModel):
     """An order, with any cancellation, return or exchange."""
 
     order_id: str
@@ -103,7 +103,7 @@ class Order(Frozen):
     exchange_price_difference: int | None = None
 
 
-class Handover(Frozen):
+class Handover(FrozenModel):
     """A conversation waiting for a person."""
 
     handover_id: str

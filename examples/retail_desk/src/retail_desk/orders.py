@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from countermand import Frozen, Trust
+from countermand import FrozenModel, Trust
 from countermand.tools.sql import Rows, sql_tool
 from retail_desk.desk import OWN_ORDER, SHOP, pay, price_difference, replaced, require
 from retail_desk.models import CATALOGUE_ITEMS, Address, ItemIds, Order, OrderId
@@ -11,7 +11,7 @@ ITEMS_MODIFIED = "pending (item modified)"
 """Still pending, but its items can't be changed again and it can't be cancelled."""
 
 
-class CancelPendingOrder(Frozen):
+class CancelPendingOrder(FrozenModel):
     """Cancel a whole order."""
 
     order_id: OrderId
@@ -24,14 +24,14 @@ class ModifyPendingOrderAddress(Address):
     order_id: OrderId
 
 
-class ModifyPendingOrderPayment(Frozen):
+class ModifyPendingOrderPayment(FrozenModel):
     """Change an order's payment method to another one of the same customer."""
 
     order_id: OrderId
     payment_method_id: str
 
 
-class ModifyPendingOrderItems(Frozen):
+class ModifyPendingOrderItems(FrozenModel):
     """Replace items with other variants. ``new_item_ids`` are in the same order as ``item_ids``."""
 
     order_id: OrderId

@@ -9,11 +9,11 @@ from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 from countermand import SagaState
-from countermand.agents.chat.client import Chat, SessionClosed
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.session_state import Say, TurnState
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.client import ChatClient, SessionClosed
+from countermand.agents.chat.session_state import SendMessageRequest, TurnState
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.messages import open_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.servers import until
@@ -144,7 +144,7 @@ async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reaso
     chat = replace(saga_env.chat().chat, task_queue=saga_env.new_id())
     # This worker runs no activities, so the model call lasts until it is cancelled.
     async with Worker(saga_env.client, task_queue=chat.task_queue, no_remote_activities=True):
-        turn = await chat.say(Say(turn_id="one", text=ORDER))
+        turn = await chat.say(SendMessageRequest(turn_id="one", text=ORDER))
         handle = saga_env.client.get_workflow_handle(turn.saga_id)
 
         async def thinking() -> bool:
@@ -225,7 +225,7 @@ async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_
 
 def test_a_session_can_not_have_a_reserved_name(temporal_local: Client) -> None:
     with pytest.raises(CountermandError, match="'recover' is reserved"):
-        Chat(
+        ChatClient(
             client=temporal_local,
             task_queue="chats",
             session="recover",

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from countermand.agents.batch.batch_file import read_batch
+from countermand.agents.models.allowed_files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import load_script
-from countermand.agents.swarm.batch_file import read_batch
 from countermand.saga import CauseKind
 from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv

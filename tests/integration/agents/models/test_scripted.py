@@ -8,10 +8,17 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMe
 from pydantic import BaseModel
 
 from countermand import SagaState
-from countermand.agents.messages import Notice, as_notice
+from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
+from countermand.agents.models.scripted import (
+    RawCall,
+    ScriptCall,
+    ScriptedModel,
+    ScriptExpectation,
+    ScriptMismatch,
+    ScriptStep,
+)
 from countermand.saga import CauseKind
 from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
@@ -19,11 +26,11 @@ from tests.support.sagas.env import DemoEnv
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 
 ASK = ScriptStep(
-    expect=Expect(said="small environment", offered=("quote_order",)),
+    expect=ScriptExpectation(said="small environment", offered=("quote_order",)),
     calls=(ScriptCall(tool="quote_order", args={**ORDER}),),
 )
 RESERVE = ScriptStep(
-    expect=Expect(last_tool="quote_order"),
+    expect=ScriptExpectation(last_tool="quote_order"),
     calls=(ScriptCall(tool="reserve_stock", args={"quote_id": "{{quote_order.quote_id}}"}),),
 )
 BYE = ScriptStep(say="It is reserved.")
@@ -65,7 +72,7 @@ def test_the_conversation_determines_the_next_step() -> None:
 def test_the_report_of_a_rollback_is_not_a_step() -> None:
     scripted = model(ScriptStep(say="one"), ScriptStep(say="two"))
 
-    report = as_notice(AIMessage("Rolled back: the card was declined."), Notice.ROLLBACK)
+    report = as_notice(AIMessage("Rolled back: the card was declined."), NoticeKind.ROLLBACK)
 
     assert scripted.invoke([HumanMessage("hi"), report]).text == "one"
 
@@ -90,19 +97,19 @@ def test_arguments_are_filled_from_earlier_results(reference: str, value: object
     ("step", "message"),
     [
         (
-            ScriptStep(expect=Expect(said="a large one"), say="x"),
+            ScriptStep(expect=ScriptExpectation(said="a large one"), say="x"),
             "the script, step 1: expected the user to say 'a large one', got 'A small environment, please'",
         ),
         (
-            ScriptStep(expect=Expect(last_tool="pay"), say="x"),
+            ScriptStep(expect=ScriptExpectation(last_tool="pay"), say="x"),
             "the script, step 1: expected a result of pay, got a message of type human: 'A small environment, please'",
         ),
         (
-            ScriptStep(expect=Expect(agent="billing"), say="x"),
+            ScriptStep(expect=ScriptExpectation(agent="billing"), say="x"),
             "the script, step 1: expected the agent billing, got none",
         ),
         (
-            ScriptStep(expect=Expect(offered=("Pay", "refund")), say="x"),
+            ScriptStep(expect=ScriptExpectation(offered=("Pay", "refund")), say="x"),
             "the script, step 1: expected the tools refund to be offered, got QuoteOrder, Pay",
         ),
         (
@@ -160,7 +167,7 @@ async def test_a_turn_follows_its_script(saga_env: DemoEnv, script: Callable[...
 async def test_a_turn_that_differs_from_its_script_is_rolled_back(
     saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    wrong = ScriptStep(expect=Expect(last_tool="authorize_payment"), say="x")
+    wrong = ScriptStep(expect=ScriptExpectation(last_tool="authorize_payment"), say="x")
     turn = await saga_env.start_turn("A small environment", model=script(ASK, RESERVE, wrong))
     result = await turn.result()
 

@@ -7,8 +7,8 @@ import pytest
 from temporalio.client import Client
 
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.runtime.doctor.checks import Status, diagnose
-from countermand.runtime.doctor.facts import Release, collect
+from countermand.runtime.doctor.checks import DoctorStatus, diagnose
+from countermand.runtime.doctor.facts import LocalReleaseFacts, collect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
@@ -24,8 +24,8 @@ from tests.support.servers.redis_servers import RedisServer, valkey_program
 async def problems(settings: Settings, graph: ServedGraph | None = None) -> dict[str, str]:
     """What a doctor finds, by check."""
     async with use_servers(settings) as endpoints:
-        findings = diagnose(await collect(settings, endpoints, Release(load_tools(settings.app), [], graph)))
-    return {finding.check: finding.found for finding in findings if finding.status is not Status.OK}
+        findings = diagnose(await collect(settings, endpoints, LocalReleaseFacts(load_tools(settings.app), [], graph)))
+    return {finding.check: finding.found for finding in findings if finding.status is not DoctorStatus.OK}
 
 
 async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local: Client, tmp_path: Path) -> None:

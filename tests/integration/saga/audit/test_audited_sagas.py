@@ -12,21 +12,21 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand import Policy, SagaState
-from countermand.agents.chat.client import Chat
+from countermand.agents.chat.client import ChatClient
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.verify import reconcile, verify
-from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.ids import RECOVER, RESIDUALS
-from countermand.saga.model.retries import APPEND
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, repair
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.sagas import final_states
+from countermand.saga.recovery.reconcile import Discrepancy, DiscrepancyKind, ReconciliationReport, repair
+from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.saga_reader import final_states
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
@@ -144,7 +144,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
     await audited.world.fault("dns.unregister", "decline")
     left = await audited.run_plan(*ORDER_PLAN)
     await audited.world.clear_faults()
-    await decide(audited.client, left.id, Decision(step_no=ROUTE, choice=Choice.RETRY, by="grace"))
+    await decide(audited.client, left.id, ResidualDecision(step_no=ROUTE, choice=ResidualAction.RETRY, by="grace"))
     await audited.client.get_workflow_handle(f"{RESIDUALS}{left.id}").result()
     placed = await audited.run_plan(*ORDER_PLAN)
     await in_the_log(folder, placed.id, SagaState.COMMITTED)
@@ -165,8 +165,8 @@ async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(aud
     cluster = (await audited.world.state()).cloud.clusters[0]
     stray = f"{placed.id}:77"
     await audited.world.call("cloud.create_load_balancer", stray, cluster_id=cluster.id)
-    orphan = Finding(
-        kind=FindingKind.ORPHAN,
+    orphan = Discrepancy(
+        kind=DiscrepancyKind.ORPHAN,
         tool="create_load_balancer",
         key=stray,
         saga_id=placed.id,
@@ -177,10 +177,10 @@ async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(aud
         args={"cluster_id": cluster.id},
         detail="no such step",
     )
-    found = Reconciliation(began=datetime.now(UTC), effects=1, sagas=1, findings=(orphan,))
+    found = ReconciliationReport(began=datetime.now(UTC), effects=1, sagas=1, findings=(orphan,))
 
     await repair(audited.client, found, task_queue=audited.task_queue, options=audited.options)
-    await decide(audited.client, placed.id, Decision(step_no=77, choice=Choice.RETRY, by="grace"))
+    await decide(audited.client, placed.id, ResidualDecision(step_no=77, choice=ResidualAction.RETRY, by="grace"))
     await audited.client.get_workflow_handle(f"{RESIDUALS}{placed.id}").result()
 
     async def logged() -> bool:
@@ -230,7 +230,7 @@ async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
 async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log(
     audited: DemoEnv, folder: Path
 ) -> None:
-    chat = Chat(
+    chat = ChatClient(
         client=audited.client,
         task_queue=audited.task_queue,
         session=audited.new_id(),

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 from countermand.saga.audit.chain import range_hash, sha256
 from countermand.saga.audit.database import SALT_SCHEMA, read_log
 from countermand.saga.audit.keys import create_development_key, load_signer
-from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog, Salts, read_heads
+from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog, SaltStore, read_heads
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database
 from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency
@@ -87,6 +87,6 @@ def test_an_unreachable_database_is_a_one_line_error_without_the_password(tmp_pa
     create_development_key(tmp_path)
     unused = f"postgresql+psycopg://audit:hunter2@127.0.0.1:{free_port()}/none"
     with pytest.raises(AuditError, match="cannot be opened") as error:
-        AuditLog(unused, salts=Salts(tmp_path / SALTS_FILE), signer=load_signer(tmp_path))
+        AuditLog(unused, salts=SaltStore(tmp_path / SALTS_FILE), signer=load_signer(tmp_path))
     assert "\n" not in str(error.value)
     assert "hunter2" not in str(error.value)

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from countermand import PlannedStep, Policy, SagaState
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_report
+from countermand.saga.recovery.saga_reader import read_report
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, calls

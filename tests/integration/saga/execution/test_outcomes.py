@@ -4,8 +4,8 @@ import pytest
 
 from countermand import SagaState
 from countermand.saga import CauseKind
-from countermand.saga.model.reports import Compensation
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.types import CallOutcome
 from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import SagaRunner, call
 
@@ -26,7 +26,7 @@ async def test_a_refused_step_is_not_undone(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money", "refused"))
 
     assert "2 undo begins" not in finished.reached
-    assert finished.report.steps[1].outcome is Outcome.REFUSED
+    assert finished.report.steps[1].outcome is CallOutcome.REFUSED
 
 
 @pytest.mark.smoke
@@ -84,7 +84,7 @@ async def test_the_undo_of_a_call_without_effect_is_a_no_op(runner: SagaRunner) 
         call("hold_stock"), call("hold_money", "lost_before", "lost_before", probe=("refused",))
     )
 
-    assert finished.report.steps[1].compensation is Compensation.NOOP
+    assert finished.report.steps[1].compensation is CompensationStatus.NOOP
     assert finished.undone == [1]
 
 
@@ -98,7 +98,7 @@ async def test_a_call_that_arrives_after_its_undo_is_refused(runner: SagaRunner)
 async def test_the_outcome_is_unknown_if_an_attempt_timed_out_before_the_last_one_failed(runner: SagaRunner) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money", "late", "lost_before"))
 
-    assert finished.report.steps[1].outcome is Outcome.UNKNOWN
+    assert finished.report.steps[1].outcome is CallOutcome.UNKNOWN
     assert "2 late call is refused" in finished.reached
 
 
@@ -107,7 +107,7 @@ async def test_the_outcome_is_unknown_if_an_attempt_timed_out_before_the_last_on
 ) -> None:
     finished = await runner.run(call("hold_stock"), call("hold_money", "late", "refused"))
 
-    assert finished.report.steps[1].outcome is Outcome.UNKNOWN
+    assert finished.report.steps[1].outcome is CallOutcome.UNKNOWN
     assert "2 late call is refused" in finished.reached
 
 

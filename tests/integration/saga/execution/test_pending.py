@@ -10,13 +10,13 @@ from temporalio import activity
 from temporalio.client import WorkflowHandle
 
 from countermand import Pending, PlannedStep, SagaReport, SagaState, StepContext, Toolset, compensable
-from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
+from countermand.operations import InvalidCompletion, StepCompletion, complete, revoke, settled
 from countermand.saga import CauseKind, PlannedSaga
-from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.model.keys import undo_key_of
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import PendingStep
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.keys import call_key
 from tests.support.models.chat_orders import BYE, calls
@@ -28,7 +28,7 @@ from tests.support.sagas.env import SagaEnv
 @compensable(undo=lambda: None)
 async def hasty_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
     """Reports back before it answers."""
-    BOOKS[call.saga_id].transfer = await complete(activity.client(), Completion(key=call.key, **PAID))
+    BOOKS[call.saga_id].transfer = await complete(activity.client(), StepCompletion(key=call.key, **PAID))
     return args.pending()
 
 
@@ -54,7 +54,7 @@ class Order:
         return await awaited(self.env.client, self.handle.id)
 
     async def report(self, key: str, **news: object) -> str:
-        return await complete(self.env.client, Completion.model_validate({"key": key, **news}))
+        return await complete(self.env.client, StepCompletion.model_validate({"key": key, **news}))
 
     async def pay(self) -> None:
         key, self.books.transfer = (await self.awaited()).key, "paid"
@@ -183,6 +183,6 @@ async def test_a_script_continues_after_its_pending_call(saga_env: SagaEnv, scri
     text = "book_item(what='seat')\nblind_transfer()\nbook_item(what='room')"
     desk = one_agent("blind_transfer", "book_item", "run_plan_script", of=SERVED)
     turn = await saga_env.start_turn("Go.", model=script(calls(("run_plan_script", {"script": text})), BYE), graph=desk)
-    await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
+    await complete(saga_env.client, StepCompletion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
 
     assert ((await turn.result()).ending, BOOKS[turn.id].booked) == ("committed", ["seat", "room"])

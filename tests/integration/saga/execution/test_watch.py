@@ -13,7 +13,7 @@ from temporalio.testing import WorkflowEnvironment
 from countermand import (
     CountermandPlugin,
     Execution,
-    Frozen,
+    FrozenModel,
     Guarantees,
     PlannedStep,
     SagaReport,
@@ -21,13 +21,13 @@ from countermand import (
     StepContext,
     Toolset,
     ToolUnavailable,
-    Undone,
+    UndoResult,
     compensable,
     irreversible,
 )
 from countermand.runtime.worker import build_worker
-from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
-from countermand.saga.model.options import OnFailure
+from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
+from countermand.saga.model.tool_options import OnFailure
 from countermand.testing import servers
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
@@ -35,7 +35,7 @@ from tests.support.sagas.histories import check_workflows
 NEVER = timedelta(days=1)
 
 
-class Nothing(Frozen):
+class Nothing(FrozenModel):
     pass
 
 
@@ -58,15 +58,15 @@ class Gateway:
     def has_landed(self) -> bool:
         return self.lands_at is not None and activity.info().scheduled_time >= self.lands_at
 
-    def refund(self, key: str) -> Undone:
+    def refund(self, key: str) -> UndoResult:
         if key not in self.answers:
             self.answers[key] = self.has_landed()
             if self.lands_at is not None and self.has_landed():
                 self.refunded_after.append(activity.info().scheduled_time - self.lands_at)
-        return Undone(effective=self.answers[key])
+        return UndoResult(effective=self.answers[key])
 
     def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
-        async def refund(call: StepContext, _args: Nothing, _result: Nothing | None) -> Undone:
+        async def refund(call: StepContext, _args: Nothing, _result: Nothing | None) -> UndoResult:
             return self.refund(call.key)
 
         async def find() -> Nothing | None:

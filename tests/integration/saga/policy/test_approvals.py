@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject

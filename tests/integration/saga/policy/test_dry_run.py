@@ -1,9 +1,9 @@
 """A dry run returns the complete plan, and has no effect."""
 
 from countermand import Policy
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput, TurnResult
-from countermand.saga.model.types import Frozen
+from countermand.agents.chat.turn_io import TurnInput, TurnResult
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.policy.calls import simulated_result
 from order_desk.agents import POLICY, desk
 from tests.support.models.chat_orders import TEXT
@@ -42,7 +42,7 @@ async def test_a_dry_run_shows_prices_undos_approvals_and_the_point_of_no_return
     assert [line.tool for line in result.plan if line.point_of_no_return] == [mail.tool]
 
 
-class Part(Frozen):
+class Part(FrozenModel):
     """A part of an assembly."""
 
     part_id: str
@@ -50,7 +50,7 @@ class Part(Frozen):
     parts: "tuple[Part, ...]" = ()
 
 
-class Assembly(Frozen):
+class Assembly(FrozenModel):
     """A result with nested models."""
 
     main: Part | None

@@ -7,22 +7,22 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from countermand import Limits, Policy, SagaState
-from countermand.agents.chat.ending import Ending
-from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.model.ids import LIMITS, RECOVER
 from countermand.saga.model.policy import Limit, Money
-from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.daily_limits import (
     LimitsInput,
     LimitsWorkflow,
-    Reservation,
+    ReservationRequest,
     ReservationResult,
     ReservationState,
     reserve,
 )
-from countermand.saga.policy.limits import Expense, purchases_in
-from countermand.saga.recovery.recover import recover
+from countermand.saga.policy.limits import StepExpense, purchases_in
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.models.desks import one_agent, order_desk
@@ -69,7 +69,7 @@ async def test_a_reservation_long_after_its_day_is_refused(
     saga_env: DemoEnv,
 ) -> None:
     long_ago = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date() - timedelta(days=4))
-    wanted = Reservation(key="late:1", price=Money(amount=1, currency="usd"), limit=Limit(count=10))
+    wanted = ReservationRequest(key="late:1", price=Money(amount=1, currency="usd"), limit=Limit(count=10))
 
     made = await reserve(saga_env.client, long_ago, wanted, task_queue=saga_env.task_queue)
 
@@ -106,7 +106,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
 
     assert await active_kinds(saga_env) == ["payment"] * allowed
     assert await count_reservations(saga_env, tenant) == allowed
-    refused = [result.text for result in results if result.ending is not Ending.COMMITTED]
+    refused = [result.text for result in results if result.ending is not TurnOutcome.COMMITTED]
     assert len(refused) == ordered - allowed
     assert [text for text in refused if f"the limit of {allowed} purchases on" not in text] == []
 
@@ -153,7 +153,7 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
 async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
-    for payment, ending in ((declined, Ending.COMPENSATED), (CHARGE, Ending.COMMITTED)):
+    for payment, ending in ((declined, TurnOutcome.COMPENSATED), (CHARGE, TurnOutcome.COMMITTED)):
         turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, BYE), graph=desk, tenant=tenant)
         assert (await turn.result()).ending is ending
 
@@ -162,8 +162,8 @@ async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, scr
 
 async def test_amounts_in_other_currencies_are_not_added(saga_env: DemoEnv) -> None:
     day = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date())
-    euros = Reservation(key="a:1", price=Money(amount=900, currency="eur"), limit=Limit(count=5))
-    dollars = Reservation(key="b:1", price=Money(amount=100, currency="usd"), limit=usd(100))
+    euros = ReservationRequest(key="a:1", price=Money(amount=900, currency="eur"), limit=Limit(count=5))
+    dollars = ReservationRequest(key="b:1", price=Money(amount=100, currency="usd"), limit=usd(100))
 
     taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in (euros, dollars)]
 
@@ -178,7 +178,7 @@ async def test_a_day_with_more_purchases_than_a_payload_holds_counts_them_all(sa
         )
         day = day.carrying([*day.reserved, *made], day.used)
     limits = (Limit(count=20_000), usd(20_000), Limit(count=20_001), usd(20_002))
-    wanted = (Reservation(key=str(no), price=cent, limit=limit) for no, limit in enumerate(limits))
+    wanted = (ReservationRequest(key=str(no), price=cent, limit=limit) for no, limit in enumerate(limits))
 
     taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in wanted]
 
@@ -195,7 +195,7 @@ async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
     result = await turn.result()
 
-    assert (result.ending, result.text) == (Ending.COMPENSATED, "Done.")
+    assert (result.ending, result.text) == (TurnOutcome.COMPENSATED, "Done.")
     assert await saga_env.world.ledger() == []
 
 
@@ -228,7 +228,7 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
     result = await (await saga_env.start_turn(TEXT, model=model)).result()
 
     outcomes = [step.outcome for step in result.saga.steps if step.tool == "create_load_balancer"]
-    assert (outcomes.count(Outcome.DONE), outcomes.count(Outcome.REFUSED)) == (2, 2)
+    assert (outcomes.count(CallOutcome.DONE), outcomes.count(CallOutcome.REFUSED)) == (2, 2)
     assert "has all load balancers of its quote (2): quote another order" in str(result.messages)
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 2
 
@@ -246,7 +246,7 @@ async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: DemoEnv,
 
 def test_tools_of_one_purchase_count_once_and_repeated_calls_of_a_tool_count_each() -> None:
     pay, deliver, other = (
-        Expense(amount=5, currency="usd", tool=tool, purchase=purchase)
+        StepExpense(amount=5, currency="usd", tool=tool, purchase=purchase)
         for tool, purchase in (("pay", "q1"), ("deliver", "q1"), ("deliver", "q2"))
     )
     euros = pay.model_copy(update={"currency": "eur"})
@@ -263,5 +263,5 @@ async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_
     model = script(QUOTE, CHARGE, CHARGE, BYE)
     result = await (await saga_env.start_turn(TEXT, model=model, graph=clerk)).result()
 
-    assert [step.outcome for step in result.saga.steps] == [Outcome.DONE, Outcome.DONE, Outcome.REFUSED]
+    assert [step.outcome for step in result.saga.steps] == [CallOutcome.DONE, CallOutcome.DONE, CallOutcome.REFUSED]
     assert await saga_env.world.operations() == ["payments.authorize", "payments.void"]

@@ -7,7 +7,7 @@ from countermand import Limit, Limits, Plan, PlannedStep, Policy, SagaReport, Sa
 from countermand.saga import CauseKind, PlannedSaga, SagaOptions
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from countermand.tools import JsonObject

@@ -13,23 +13,23 @@ from sqlalchemy.exc import IntegrityError
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
-from countermand.payloads.encryption import AesGcm
-from countermand.saga.audit.checks import FindingKind, check_records
+from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import SEALED_RECORDS, LogTables, read_log
 from countermand.saga.audit.entries import RevokeEntry
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
+from countermand.saga.audit.receipt_checks import AuditFindingKind, check_records
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
-from countermand.saga.model.types import Outcome, Principal, StepContext
-from countermand.saga.records.lines import Search
-from countermand.saga.records.sealing import envelope_of
-from countermand.saga.records.store import Records, prepare
+from countermand.saga.model.types import CallOutcome, Principal, StepContext
+from countermand.saga.records.encryption import envelope_of
+from countermand.saga.records.search import SagaQuery
+from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.saga.storage.database import writing
-from countermand.saga.storage.rekeying import SealedColumns
+from countermand.saga.storage.rekeying import EncryptedColumns
 from tests.support.audit.trails import Trail
 
 NOW = datetime.now(UTC)
@@ -45,7 +45,7 @@ def log(tmp_path: Path) -> Generator[AuditLog]:
 
 @pytest.fixture
 def client(temporal_local: Client) -> Client:
-    return Client(temporal_local.service_client, data_converter=data_converter(AesGcm([os.urandom(32)])))
+    return Client(temporal_local.service_client, data_converter=data_converter(AesGcmCipher([os.urandom(32)])))
 
 
 def booking(
@@ -53,18 +53,18 @@ def booking(
 ) -> ClosedSaga:
     call = StepContext(saga_id=name, step_no=1, key=f"{name}:1", principal=owner)
     step = RecordedStep(
-        tool=tool, call=call, args={"city": "Paris"}, outcome=Outcome.DONE, result={"bookingId": f"bk_{name}"}
+        tool=tool, call=call, args={"city": "Paris"}, outcome=CallOutcome.DONE, result={"bookingId": f"bk_{name}"}
     )
     when = NOW - timedelta(days=days_ago)
     saga = ClosedSaga(id=name, state=SagaState.COMMITTED, steps=(step,), started=when, decided=when, task_queue="q")
     return saga.model_copy(update=changes)
 
 
-async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Records:
+async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> SagaRecordStore:
     for saga in sagas:
         entry = RevokeEntry(seq=1, time=datetime.now(UTC), actor="user")
         log.append(saga.id, [entry], await prepare(client, saga))
-    return Records(lambda: log.engine, log.trusted_keys, timedelta(days=180))
+    return SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=180))
 
 
 async def test_appends_that_wait_share_a_transaction_and_a_faulty_one_fails_alone(
@@ -103,22 +103,22 @@ async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: C
         booking("e", Principal(tenant="globex", user="ada")),
     )
     for scope, search, expected in (
-        (ACME, Search(), "cbad"),
-        (ADA, Search(), "cad"),
-        (ACME, Search(user="bob"), "b"),
-        (ADA, Search(user="bob"), ""),
-        (ACME, Search(tool="book_flight"), "bad"),
-        (ACME, Search(tool="book_flight", user="ada", since=NOW), "a"),
-        (ACME, Search(state=SagaState.COMPENSATED), "c"),
-        (ACME, Search(until=NOW), "d"),
-        (ACME, Search(id="bk_b"), "b"),
-        (ADA, Search(id="bk_b"), ""),
-        (ACME, Search(id="bk_e"), ""),
-        (ACME, Search(limit=2), "cb"),
-        (ACME, Search(limit=2, after=NOW, after_id="b"), "ad"),
+        (ACME, SagaQuery(), "cbad"),
+        (ADA, SagaQuery(), "cad"),
+        (ACME, SagaQuery(user="bob"), "b"),
+        (ADA, SagaQuery(user="bob"), ""),
+        (ACME, SagaQuery(tool="book_flight"), "bad"),
+        (ACME, SagaQuery(tool="book_flight", user="ada", since=NOW), "a"),
+        (ACME, SagaQuery(state=SagaState.COMPENSATED), "c"),
+        (ACME, SagaQuery(until=NOW), "d"),
+        (ACME, SagaQuery(id="bk_b"), "b"),
+        (ADA, SagaQuery(id="bk_b"), ""),
+        (ACME, SagaQuery(id="bk_e"), ""),
+        (ACME, SagaQuery(limit=2), "cb"),
+        (ACME, SagaQuery(limit=2, after=NOW, after_id="b"), "ad"),
     ):
         assert "".join(line.id for line in await records.search(client, scope, search)) == expected, (scope, search)
-    assert (await records.search(client, ADA, Search(id="a")))[0].summary == "Book flight: Paris"
+    assert (await records.search(client, ADA, SagaQuery(id="a")))[0].summary == "Book flight: Paris"
     assert [sum(count.sagas for count in await records.counts(scope)) for scope in (ACME, ADA)] == [4, 3]
     with log.engine.connect() as connection:
         stored = str([connection.execute(select(table)).all() for table in LogTables.metadata.sorted_tables])
@@ -133,25 +133,25 @@ async def test_the_later_closing_is_true_whichever_arrives_first(client: Client,
     saga = await records.find(client, "a")
     assert saga is not None
     assert saga.state is SagaState.COMPENSATED
-    assert [line.state for line in await records.search(client, ACME, Search())] == [SagaState.COMPENSATED]
+    assert [line.state for line in await records.search(client, ACME, SagaQuery())] == [SagaState.COMPENSATED]
     assert [(count.state, count.sagas) for count in await records.counts(ACME)] == [(SagaState.COMPENSATED, 1)]
 
 
 async def test_a_record_gets_a_new_key_and_keeps_its_signature(client: Client, log: AuditLog) -> None:
     def with_keys(*keys: bytes) -> Client:
-        return Client(client.service_client, data_converter=data_converter(AesGcm(keys)))
+        return Client(client.service_client, data_converter=data_converter(AesGcmCipher(keys)))
 
     old, new = os.urandom(32), os.urandom(32)
     records = await records_with(with_keys(old), log, booking("a"))
     await records_with(client, log, booking("of an unknown key", ACME))
-    columns = SealedColumns(log.engine, SEALED_RECORDS)
+    columns = EncryptedColumns(log.engine, SEALED_RECORDS)
     with pytest.raises(AuditError, match="needs the key"):
         await records.find(with_keys(new), "a")
 
     batches = [*columns.rekey(envelope_of(with_keys(new, old)))]
 
     assert batches == [(1, 1), (1, 1)]
-    assert columns.count_by_key()[AesGcm([new]).key_ids[0]] == 2
+    assert columns.count_by_key()[AesGcmCipher([new]).key_ids[0]] == 2
     assert await records.find(with_keys(new), "a") == booking("a")
     with log.engine.connect() as connection:
         assert [*check_records(connection, log.trusted_keys())] == []
@@ -206,4 +206,4 @@ async def test_an_edited_record_is_not_used_and_fails_verification(
 
     with pytest.raises(AuditError, match="audit verify"):
         await records.find(client, "a")
-    assert (FindingKind.RECORD_EDITED, "a") in {(found.kind, found.saga) for found in trail.verify().findings}
+    assert (AuditFindingKind.RECORD_EDITED, "a") in {(found.kind, found.saga) for found in trail.verify().findings}

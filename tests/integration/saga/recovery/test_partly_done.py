@@ -18,8 +18,8 @@ from countermand import (
 )
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.undo_saga import Lost, UndoSaga, UndoSagaInput
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSaga, UndoSagaInput
 from tests.support.sagas.env import SagaEnv
 
 BOOKED = defaultdict[str, set[str]](set)
@@ -73,7 +73,7 @@ async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv
     start = UndoSagaInput(
         saga_id=saga_id,
         reason="lost",
-        why=Lost(closed_as="terminated", found=SagaState.OPEN, planned_irreversible=1),
+        why=RecoveryTrigger(closed_as="terminated", found=SagaState.OPEN, planned_irreversible=1),
         steps=steps,
     )
 

@@ -2,16 +2,26 @@ import uuid
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
-from countermand import Countermand, Frozen, Money, Monitoring, Plan, PlannedStep, SagaState, StepContext, irreversible
+from countermand import (
+    Countermand,
+    FrozenModel,
+    Money,
+    Monitoring,
+    Plan,
+    PlannedStep,
+    SagaState,
+    StepContext,
+    irreversible,
+)
 from countermand.saga import PlannedSaga
-from countermand.saga.execution.residuals import Choice, Decision
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import RECOVER, RESIDUALS
-from countermand.saga.model.keys import saga_digest
-from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile, repair
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.reconcile import Discrepancy, DiscrepancyKind, reconcile, repair
+from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.client import revoke
 from countermand.testing import isolated
@@ -99,7 +109,7 @@ async def key_of(env: DemoEnv, saga_id: str, step_no: int) -> str:
     return (await read_saga(env.client, saga_id)).steps[step_no - 1].call.step_key
 
 
-async def findings(env: DemoEnv) -> tuple[Finding, ...]:
+async def findings(env: DemoEnv) -> tuple[Discrepancy, ...]:
     return (await reconcile(env.client)).findings
 
 
@@ -114,7 +124,7 @@ async def test_exactly_the_planted_orphans_are_found_among_committed_orders(isol
 
     found = await findings(isolated_env)
 
-    assert {one.kind for one in found} == {FindingKind.ORPHAN}
+    assert {one.kind for one in found} == {DiscrepancyKind.ORPHAN}
     assert len(found) == orphans == len(planted)
     assert {one.id for one in found} == {identity for _, identity in planted}
 
@@ -135,7 +145,7 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     await isolated_env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{terminated}").result()
     assert (await read_saga(isolated_env.client, good)).state is SagaState.NEEDS_ATTENTION
     for saga_id, step in ((unknown, 2), (good, 77)):
-        retry = Decision(step_no=step, choice=Choice.RETRY, by="grace")
+        retry = ResidualDecision(step_no=step, choice=ResidualAction.RETRY, by="grace")
         assert (await decide(isolated_env.client, saga_id, retry)).settled
     assert await isolated_env.world.active_effects() == before
     assert (await read_saga(isolated_env.client, good)).state is SagaState.COMMITTED
@@ -155,7 +165,7 @@ async def test_the_effect_of_a_lost_execution_is_not_added_to_the_saga_with_its_
     repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
 
     assert (repairs.held, (await read_saga(client, good)).state) == ((lost,), SagaState.COMMITTED)
-    await decide(client, lost, Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    await decide(client, lost, ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
     assert await isolated_env.world.active_effects() == before
 
 
@@ -165,7 +175,7 @@ async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(i
 
     found = await findings(isolated_env)
 
-    assert [(one.kind, one.key) for one in found] == [(FindingKind.MISSING, await key_of(isolated_env, good, 7))]
+    assert [(one.kind, one.key) for one in found] == [(DiscrepancyKind.MISSING, await key_of(isolated_env, good, 7))]
 
 
 async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_0_4_is(isolated_env: DemoEnv) -> None:
@@ -177,7 +187,7 @@ async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_0_4_is(isol
     repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
 
     assert (set(repairs.by_hand), repairs.held) == (foreign, (f"old:{EXECUTION}",))
-    await decide(client, repairs.held[0], Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    await decide(client, repairs.held[0], ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
     assert {effect.key for effect in await isolated_env.world.active_effects()} == foreign
 
 
@@ -189,14 +199,14 @@ async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:
     found = await findings(isolated_env)
 
     assert [(one.kind, one.key, one.amount) for one in found] == [
-        (FindingKind.AMOUNT_DIFFERS, await key_of(isolated_env, good, CAPTURE), payment.amount - 1)
+        (DiscrepancyKind.AMOUNT_DIFFERS, await key_of(isolated_env, good, CAPTURE), payment.amount - 1)
     ]
 
 
 async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
     listed: list[ListedEffect] = []
 
-    class Tip(Frozen):
+    class Tip(FrozenModel):
         given: Money
 
     async def list_tips() -> list[ListedEffect]:
@@ -212,13 +222,13 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
         await sagas.arun_plan(Plan(steps=(step,)))
         compared = await reconcile(await sagas.client())
 
-    assert [(one.kind, one.amount) for one in compared.findings] == [(FindingKind.AMOUNT_DIFFERS, 200)]
+    assert [(one.kind, one.amount) for one in compared.findings] == [(DiscrepancyKind.AMOUNT_DIFFERS, 200)]
 
 
 async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> None:
     listed: list[ListedEffect] = []
 
-    class Fee(Frozen):
+    class Fee(FrozenModel):
         cents: int
 
     async def list_fees() -> list[ListedEffect]:
@@ -234,14 +244,14 @@ async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> N
         compared = await reconcile(await sagas.client())
         repairs = await repair(await sagas.client(), compared, task_queue=sagas.task_queue)
 
-    assert [(one.kind, one.id) for one in compared.findings] == [(FindingKind.DUPLICATE, "second")]
+    assert [(one.kind, one.id) for one in compared.findings] == [(DiscrepancyKind.DUPLICATE, "second")]
     assert (repairs.held, repairs.by_hand) == ((), (listed[0].key,))
 
 
 async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None:
     listed: list[ListedEffect] = []
 
-    class Tip(Frozen):
+    class Tip(FrozenModel):
         cents: int
 
     async def list_tips() -> list[ListedEffect]:
@@ -279,7 +289,7 @@ async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again
     assert report.state is SagaState.COMPENSATED
     await isolated_env.world.advance_clock(61)
     found = await reconcile(isolated_env.client)
-    assert [(one.kind, one.key) for one in found.findings] == [(FindingKind.LATE_FAILURE, report.steps[2].key)]
+    assert [(one.kind, one.key) for one in found.findings] == [(DiscrepancyKind.LATE_FAILURE, report.steps[2].key)]
     assert not await recover(isolated_env.client, report.id)
 
     await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)
@@ -289,10 +299,10 @@ async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again
 
     assert repeated.held == (report.id,)
     assert (await read_saga(isolated_env.client, report.id)).state is SagaState.NEEDS_ATTENTION
-    await decide(isolated_env.client, report.id, Decision(step_no=3, choice=Choice.RETRY, by="grace"))
+    await decide(isolated_env.client, report.id, ResidualDecision(step_no=3, choice=ResidualAction.RETRY, by="grace"))
     assert (await isolated_env.world.operations()).count("payments.refund") == 2
     assert await isolated_env.world.active_effects() == []
     assert await findings(isolated_env) == ()
     # Every refund to this card fails later.
     await isolated_env.world.advance_clock(61)
-    assert [one.kind for one in await findings(isolated_env)] == [FindingKind.LATE_FAILURE]
+    assert [one.kind for one in await findings(isolated_env)] == [DiscrepancyKind.LATE_FAILURE]

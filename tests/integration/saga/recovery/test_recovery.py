@@ -8,8 +8,8 @@ from countermand import SagaReport, SagaState
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.sagas.env import DemoEnv

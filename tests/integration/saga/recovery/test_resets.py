@@ -18,8 +18,8 @@ from countermand import SagaReport, SagaState, ToolRefused
 from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind

@@ -10,13 +10,13 @@ from countermand import Plan, SagaReport, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import LocalSigner
-from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision, ResidualsWorkflow
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide
-from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
+from countermand.saga.recovery.residuals_client import NoSuchResidual, ResidualsUnresponsive, decide
+from countermand.saga.recovery.saga_reader import list_sagas, read_residuals, read_saga
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -35,8 +35,8 @@ async def failed_undo_of_route(env: DemoEnv) -> SagaReport:
     return await env.run_plan(*ORDER_PLAN)
 
 
-def decision(choice: Choice, reason: str = "") -> Decision:
-    return Decision(step_no=ROUTE, choice=choice, by="grace", reason=reason)
+def decision(choice: ResidualAction, reason: str = "") -> ResidualDecision:
+    return ResidualDecision(step_no=ROUTE, choice=choice, by="grace", reason=reason)
 
 
 async def is_listed(env: DemoEnv, saga_id: str, state: SagaState) -> bool:
@@ -50,17 +50,17 @@ async def test_only_the_card_hold_is_released_behind_a_refused_undo(saga_env: De
     assert report.state is SagaState.NEEDS_ATTENTION
     assert [residual.step_no for residual in report.residuals] == [*WAITING, ROUTE]
     assert await active_kinds(saga_env) == ["cluster", "load_balancer", "load_balancer", "reservation", "route"]
-    assert {step.no: step.compensation for step in report.steps}[ROUTE] is Compensation.FAILED
+    assert {step.no: step.compensation for step in report.steps}[ROUTE] is CompensationStatus.FAILED
 
 
 @pytest.mark.smoke
 async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
-    still_down = await decide(saga_env.client, report.id, decision(Choice.RETRY))
+    still_down = await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))
     await until(lambda: is_listed(saga_env, report.id, SagaState.NEEDS_ATTENTION))
     await saga_env.world.clear_faults()
 
-    retried = await decide(saga_env.client, report.id, decision(Choice.RETRY))
+    retried = await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))
 
     assert (still_down.settled, retried.settled) == (False, True)
     assert await saga_env.world.active_effects() == []
@@ -78,9 +78,9 @@ async def test_a_repeated_decision_is_carried_out_once(saga_env: DemoEnv) -> Non
     await saga_env.world.clear_faults()
 
     first, second = await asyncio.gather(
-        *(decide(saga_env.client, report.id, decision(Choice.RETRY)) for _ in range(2))
+        *(decide(saga_env.client, report.id, decision(ResidualAction.RETRY)) for _ in range(2))
     )
-    third = await decide(saga_env.client, report.id, decision(Choice.RETRY))
+    third = await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))
 
     assert first == second == third
     assert (await saga_env.world.operations()).count("dns.unregister") == 1
@@ -89,9 +89,9 @@ async def test_a_repeated_decision_is_carried_out_once(saga_env: DemoEnv) -> Non
 async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     with pytest.raises(NoSuchResidual, match="--reason"):
-        await decide(saga_env.client, report.id, decision(Choice.GIVE_UP))
+        await decide(saga_env.client, report.id, decision(ResidualAction.GIVE_UP))
 
-    given_up = await decide(saga_env.client, report.id, decision(Choice.GIVE_UP, "the zone was sold"))
+    given_up = await decide(saga_env.client, report.id, decision(ResidualAction.GIVE_UP, "the zone was sold"))
 
     assert given_up.settled
     detail = await read_saga(saga_env.client, report.id)
@@ -107,7 +107,7 @@ async def failed_undo_of_route_and_hold(env: DemoEnv) -> SagaReport:
 
 async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route_and_hold(saga_env)
-    await decide(saga_env.client, report.id, decision(Choice.GIVE_UP, "the zone was sold"))
+    await decide(saga_env.client, report.id, decision(ResidualAction.GIVE_UP, "the zone was sold"))
     held = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{report.id}")
     await held.terminate("to clean up")
 
@@ -118,7 +118,7 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     assert not await recover(saga_env.client, report.id)
 
     await saga_env.world.clear_faults()
-    hold = Decision(step_no=AUTHORIZE, choice=Choice.RETRY, by="grace")
+    hold = ResidualDecision(step_no=AUTHORIZE, choice=ResidualAction.RETRY, by="grace")
     assert (await decide(saga_env.client, report.id, hold)).settled
     for no in reversed(WAITING):
         await decide(saga_env.client, report.id, hold.model_copy(update={"step_no": no}))
@@ -134,7 +134,7 @@ async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
     await saga_env.client.get_workflow_handle(f"{RESIDUALS}{report.id}").terminate("to clean up")
     await saga_env.world.clear_faults()
 
-    assert (await decide(saga_env.client, report.id, decision(Choice.RETRY))).settled
+    assert (await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))).settled
     assert await saga_env.world.active_effects() == []
 
 
@@ -144,7 +144,7 @@ async def test_a_cancel_does_not_release_residuals(saga_env: DemoEnv) -> None:
     await held.cancel()
     await saga_env.world.clear_faults()
 
-    assert (await decide(saga_env.client, report.id, decision(Choice.RETRY))).settled
+    assert (await decide(saga_env.client, report.id, decision(ResidualAction.RETRY))).settled
     assert (await held.result()).saga.state is SagaState.COMPENSATED
     assert await saga_env.world.active_effects() == []
 
@@ -155,26 +155,26 @@ async def test_without_a_worker_nothing_is_decided(temporal_local: Client, world
         report = await failed_undo_of_route(env)
 
     with pytest.raises(ResidualsUnresponsive, match=f"start the worker of task queue '{env.task_queue}'"):
-        await decide(env.client, report.id, decision(Choice.RETRY))
+        await decide(env.client, report.id, decision(ResidualAction.RETRY))
 
 
 async def test_a_step_without_a_residual_can_not_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
 
     with pytest.raises(NoSuchResidual, match="step 1 has no residual"):
-        await decide(saga_env.client, report.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
+        await decide(saga_env.client, report.id, ResidualDecision(step_no=1, choice=ResidualAction.RETRY, by="grace"))
     with pytest.raises(NoSuchResidual, match="no residuals"):
-        await decide(saga_env.client, "no-such-saga", decision(Choice.RETRY))
+        await decide(saga_env.client, "no-such-saga", decision(ResidualAction.RETRY))
 
-    await decide(saga_env.client, report.id, decision(Choice.GIVE_UP, "it may stay"))
+    await decide(saga_env.client, report.id, decision(ResidualAction.GIVE_UP, "it may stay"))
 
 
 async def test_an_operator_vouches_with_a_note_and_not_against_the_probe(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
-    by_hand = decision(Choice.DONE_BY_HAND, "removed in the console")
+    by_hand = decision(ResidualAction.DONE_BY_HAND, "removed in the console")
 
     with pytest.raises(NoSuchResidual, match="requires a --reason"):
-        await decide(saga_env.client, report.id, decision(Choice.DONE_BY_HAND))
+        await decide(saga_env.client, report.id, decision(ResidualAction.DONE_BY_HAND))
     assert "still finds the effect" in (await decide(saga_env.client, report.id, by_hand)).detail
     await saga_env.world.clear_faults()
     await saga_env.world.call("dns.unregister", "by-hand", original_key=report.steps[ROUTE - 1].key)
@@ -196,7 +196,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
     if revoked:
         await revoke(saga_env.client, saga_id, by="alice", actor="operator:alice", reason="changed my mind")
 
-    given = decision(Choice.GIVE_UP, "it may stay")
+    given = decision(ResidualAction.GIVE_UP, "it may stay")
     for signer in (None, mallory):
         with pytest.raises(NoSuchResidual, match="not signed by the user who started the servers"):
             await decide(saga_env.client, saga_id, given, signer)

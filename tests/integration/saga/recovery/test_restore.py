@@ -8,22 +8,22 @@ import pytest
 from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
+from countermand.agents.batch.client import BatchConflict, start
+from countermand.agents.batch.lines import BatchLine, split_into_pages, store_pages
+from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import SessionClosed
-from countermand.agents.swarm.client import SwarmConflict, start
-from countermand.agents.swarm.lines import Line, split_into_pages, store_pages
-from countermand.agents.swarm.state import SwarmSettings
 from countermand.runtime.worker import build_worker
-from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.reports import Compensation
-from countermand.saga.recovery.completions import reopen_step
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.recovery.backup_restore import check_no_workers, hold_everything
+from countermand.saga.recovery.completion_delivery import reopen_step
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.namespace import register_search_attributes
-from countermand.saga.recovery.reconcile import FindingKind, reconcile, repair
-from countermand.saga.recovery.residuals import decide
-from countermand.saga.recovery.restore import check_no_workers, hold_everything
-from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
-from countermand.saga.recovery.undo_saga import NotRevocable, Revoked, UndoSagaInput, start_undo
+from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile, repair
+from countermand.saga.recovery.residuals_client import decide
+from countermand.saga.recovery.saga_reader import list_sagas, read_recorded_saga, read_saga
+from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, UndoSagaInput, start_undo
 from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.client import providers_at
@@ -54,8 +54,8 @@ async def half_an_order(env: DemoEnv) -> str:
     return handle.id
 
 
-async def settle(env: DemoEnv, saga_id: str, step_no: int, choice: Choice) -> SagaState | None:
-    await decide(env.client, saga_id, Decision(step_no=step_no, choice=choice, by="grace", reason="checked"))
+async def settle(env: DemoEnv, saga_id: str, step_no: int, choice: ResidualAction) -> SagaState | None:
+    await decide(env.client, saga_id, ResidualDecision(step_no=step_no, choice=choice, by="grace", reason="checked"))
     return (await read_saga(env.client, saga_id)).state
 
 
@@ -74,14 +74,14 @@ async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unk
     async with build_worker(env.client, task_queue=env.task_queue):
         assert (await sweep(env.client, SweepInput())).recovered == ()
         assert await active_kinds(env) == ["cluster", "reservation"]
-        assert await settle(env, saga_id, AUTHORIZE, Choice.RETRY) is SagaState.NEEDS_ATTENTION
-        assert await settle(env, saga_id, RESERVE, Choice.RETRY) is SagaState.NEEDS_ATTENTION
+        assert await settle(env, saga_id, AUTHORIZE, ResidualAction.RETRY) is SagaState.NEEDS_ATTENTION
+        assert await settle(env, saga_id, RESERVE, ResidualAction.RETRY) is SagaState.NEEDS_ATTENTION
         found = await reconcile(env.client)
-        assert [(one.kind, one.step_no) for one in found.findings] == [(FindingKind.ORPHAN, CLUSTER)]
+        assert [(one.kind, one.step_no) for one in found.findings] == [(DiscrepancyKind.ORPHAN, CLUSTER)]
         await repair(env.client, found, task_queue=env.task_queue)
         assert await active_kinds(env) == ["cluster"]
-        await settle(env, saga_id, CLUSTER, Choice.RETRY)
-        assert await settle(env, saga_id, REST, Choice.DONE_BY_HAND) is SagaState.COMPENSATED
+        await settle(env, saga_id, CLUSTER, ResidualAction.RETRY)
+        assert await settle(env, saga_id, REST, ResidualAction.DONE_BY_HAND) is SagaState.COMPENSATED
         assert await active_kinds(env) == []
     await env.replay()
 
@@ -97,12 +97,14 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
         saga_id = await half_an_order(env)
     await hold_everything(env.client)
     async with build_worker(env.client, task_queue=env.task_queue):
-        assert await settle(env, saga_id, REST, Choice.ACCEPT) is SagaState.COMMITTED
+        assert await settle(env, saga_id, REST, ResidualAction.ACCEPT) is SagaState.COMMITTED
         await env.client.get_workflow_handle(f"residuals/{saga_id}").result()
         saga, step = await read_recorded_saga(env.client, saga_id), await read_recorded_step(env, saga_id, RESERVE)
         assert saga is not None
 
-        await reopen_step(env.client, saga, step.model_copy(update={"compensation": Compensation.PENDING}), "late")
+        await reopen_step(
+            env.client, saga, step.model_copy(update={"compensation": CompensationStatus.PENDING}), "late"
+        )
 
         assert (await read_saga(env.client, saga_id)).state is SagaState.NEEDS_ATTENTION
         assert (await sweep(env.client, SweepInput())).recovered == ()
@@ -111,9 +113,9 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
 
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
-    lines = [Line(number=1, id="a", text="hello")]
+    lines = [BatchLine(number=1, id="a", text="hello")]
     _, pages = split_into_pages("b", lines)
-    batch = SwarmSettings(model="stub", graph=env.serve())
+    batch = BatchSettings(model="stub", graph=env.serve())
     run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
     async with build_worker(client, task_queue=env.task_queue):
         await store_pages(client, pages, task_queue=env.task_queue)
@@ -132,7 +134,9 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     await env.world.clear_faults()
     await client.get_workflow_handle(lost).terminate("the janitor has not seen it yet")
     step = await read_recorded_step(env, revoked, RESERVE)
-    revocation = UndoSagaInput(saga_id=revoked, why=Revoked(by="a", actor="operator:a"), reason="", steps=(step,))
+    revocation = UndoSagaInput(
+        saga_id=revoked, why=RevocationTrigger(by="a", actor="operator:a"), reason="", steps=(step,)
+    )
     await start_undo(client, revocation, env.task_queue)
     unbegun = (await env.start_plan(*ORDER_PLAN)).id
     await run_batch()
@@ -141,7 +145,7 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     held, again = await hold_everything(client), await hold_everything(client)
 
     assert {*held.sagas} == {*again.sagas} == {revoked, lost, healing.id, turn, unbegun}
-    assert {*held.stopped} == {busy.chat.session, f"{busy.chat.session}/m1", "swarm/b"}
+    assert {*held.stopped} == {busy.chat.session, f"{busy.chat.session}/m1", "batch/b"}
     listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
     assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
     async with build_worker(client, task_queue=env.task_queue):
@@ -154,6 +158,6 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
         await idle.say("hello again")
         with pytest.raises(SessionClosed):
             await busy.say("hello")
-        with pytest.raises(SwarmConflict, match="restored"):
+        with pytest.raises(BatchConflict, match="restored"):
             await run_batch()
     assert await env.world.active_effects() == before

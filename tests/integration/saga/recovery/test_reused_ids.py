@@ -5,7 +5,7 @@ from temporalio.client import WorkflowHandle
 from countermand import SagaReport, SagaState
 from countermand.operations import revoke
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.servers import until
 from tests.support.sagas.runner import Call, SagaRunner, call
 from tests.support.sagas.scripted_saga import ScriptedSaga

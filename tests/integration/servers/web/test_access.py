@@ -13,17 +13,17 @@ from starlette.routing import Route
 from temporalio.client import Client
 
 from countermand import Plan, PlannedStep, Policy, Principal
-from countermand.cache.connection import Connection
+from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import listen, serve_app, url_of
+from countermand.cache.session_feed import SessionFeed
+from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import plugin_of
 from countermand.saga import PlannedSaga
 from countermand.saga.model.types import JsonObject
-from countermand.saga.planned import execute_plan
+from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.servers.access.mcp import http_config
-from countermand.servers.sessions import TOOL_RULES, TemporalSessions
+from countermand.servers.mcp_sessions import TOOL_RULES, TemporalSessionReader
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
 from countermand.testing.servers import until
@@ -79,11 +79,11 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/plan", {"text": "hello"}, callers("customer operator", "own other foreign")),
         ("POST /api/stop", {"saga": saga}, OWNER | OPERATORS),
         ("POST /api/stop", {"saga": session}, frozenset()),
-        ("POST /api/stop", {"saga": f"swarm/{batch}"}, frozenset()),
+        ("POST /api/stop", {"saga": f"batch/{batch}"}, frozenset()),
         ("POST /api/approvals", {"id": f"{saga}:1", "digest": "d", "granted": True}, callers("approver operator")),
         ("POST /api/answers", {"id": f"{saga}:1", "digest": "d", "granted": True}, frozenset()),
         ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
-        ("POST /api/swarms", {"batch": batch, "action": "resume"}, OPERATORS),
+        ("POST /api/batches/control", {"batch": batch, "action": "resume"}, OPERATORS),
         ("POST /api/batches/check", file, ALL_OPERATORS),
         ("POST /api/batches", {**file, "content": ""}, ALL_OPERATORS),
         ("POST /api/faults", {"fault": "dns", "on": True}, frozenset()),
@@ -152,8 +152,8 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await check("sagas:", saga, OWNER | STAFF)
     await check("health", "", callers("viewer approver operator", "own other foreign"))
     await check("conversations", session, OWNER)
-    await check("swarms", batch, STAFF)
-    await check(f"swarm:{batch}", "", STAFF)
+    await check("batches", batch, STAFF)
+    await check(f"batch:{batch}", "", STAFF)
     await check("simulator", "", frozenset())
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
@@ -179,14 +179,16 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
         "list_sessions": ({}, session, STAFF),
     }
     async with AsyncExitStack() as stack:
-        redis = await stack.enter_async_context(Connection(page_valkey.url, PATIENT))
+        redis = await stack.enter_async_context(RedisConnection(page_valkey.url, PATIENT))
         conversations = plugin_of(shop.served.client).conversations
-        server = create_server(TemporalSessions(shop.served.client, conversations), ContextCache(redis), Feed(redis))
+        server = create_server(
+            TemporalSessionReader(shop.served.client, conversations), ContextCache(redis), SessionFeed(redis)
+        )
         assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
         listener = stack.enter_context(listen())
         config = http_config(server, shop.served.site.access, TOOL_RULES)
         await stack.enter_async_context(serve_app(config, listener))
-        await until(TemporalSessions(shop.served.client, conversations, tenant=shop.tenant).list_sessions)
+        await until(TemporalSessionReader(shop.served.client, conversations, tenant=shop.tenant).list_sessions)
 
         async def readers(request: JsonObject, text: str) -> set[str]:
             url = f"{url_of(listener)}/mcp"
@@ -196,7 +198,7 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
             assert await readers(rpc("tools/call", {"name": tool, "arguments": arguments}), text) == expected, tool
         context = rpc("resources/read", {"uri": f"countermand://sessions/{session}/context"})
         assert await readers(context, "hello") == STAFF
-        assert await Feed(redis).read(session) == (), "the worker wrote nothing under the default tenant"
+        assert await SessionFeed(redis).read(session) == (), "the worker wrote nothing under the default tenant"
         assert await ContextCache(redis).latest(session) is None
 
 
@@ -278,7 +280,7 @@ async def test_a_batch_of_a_laxer_policy_is_not_continued(shop: Shop) -> None:
         batch = (await shop.post(f"{before.url}/api/batches", file, "operator-own")).json()["batch"]
         retry: JsonObject = {"batch": batch, "action": "retry"}
 
-        for path, body in ("/api/swarms", retry), ("/api/batches", file):
+        for path, body in ("/api/batches/control", retry), ("/api/batches", file):
             assert "began under another policy" in (await shop.post(path, body, "operator-own")).text
         assert (await shop.post(f"{before.url}/api/batches", file, "operator-own")).is_success
 

@@ -5,9 +5,9 @@ import uuid
 import pytest
 
 from countermand import Countermand, Principal
-from countermand.agents.swarm import client as swarms
+from countermand.agents.batch import client as batches
 from countermand.saga import SagaOptions
-from countermand.saga.history.requests import owned_by
+from countermand.saga.history.temporal_queries import owned_by
 from countermand.testing.servers import until
 from tests.support.own_graphs import Desk, simulated_settings
 from tests.support.servers.web_shop import Shop
@@ -28,7 +28,7 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
         batch = started.json()["batch"]
 
         async def has_committed() -> bool:
-            return (await swarms.status(await sagas.client(), batch)).states == {"committed": 2}
+            return (await batches.status(await sagas.client(), batch)).states == {"committed": 2}
 
         await until(has_committed)
         renamed = await page.post("/api/batches", {"name": "trips-2.csv", "content": TRIPS}, "operator-own")
@@ -36,7 +36,7 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
 
         await sagas.arevoke(f"{batch}/a", by="grace", reason="a mistake", scope=Principal(tenant=shop.tenant))
         assert desk.booked == ["flight"]
-        retried = await page.post("/api/swarms", {"batch": batch, "action": "retry_revoked"}, "operator-own")
+        retried = await page.post("/api/batches/control", {"batch": batch, "action": "retry_revoked"}, "operator-own")
         retried.raise_for_status()
         await until(has_committed)
 
@@ -46,8 +46,12 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
 async def test_a_batch_of_an_earlier_release_neither_blocks_nor_hides_another(shop: Shop) -> None:
     owner = owned_by(SagaOptions(), Principal(tenant=shop.tenant))
     await shop.served.client.start_workflow(
-        "Swarm", {"file": "old.csv"}, id=f"swarm/old-{shop.tenant}", task_queue="nobody", search_attributes=owner
+        "Swarm",
+        {"file": "old.csv"},
+        id=f"swarm/old-{shop.tenant}",
+        task_queue="nobody",
+        search_attributes=owner,
     )
     started = await shop.post("/api/batches", {"name": "new.csv", "content": "text\nhello\n"}, "operator-own")
 
-    assert await shop.sees("operator-own", "swarms", started.json()["batch"])
+    assert await shop.sees("operator-own", "batches", started.json()["batch"])

@@ -6,7 +6,7 @@ import httpx2
 from pydantic import SecretStr
 
 from countermand import PlannedStep, SagaState, Settings, callback_url
-from countermand.servers.web.site import Site
+from countermand.servers.web.site import SiteContext
 from tests.support.providers.slow_bank import SLOW_BANK, awaited
 from tests.support.sagas.env import SagaEnv
 from tests.support.servers.web_servers import serve
@@ -14,7 +14,7 @@ from tests.support.servers.web_servers import serve
 SERVED = SLOW_BANK
 
 
-async def test_a_forged_or_malformed_callback_changes_nothing(site: Site, saga_env: SagaEnv) -> None:
+async def test_a_forged_or_malformed_callback_changes_nothing(site: SiteContext, saga_env: SagaEnv) -> None:
     order = await saga_env.start_plan(PlannedStep(tool="blind_transfer"))
     key = (await awaited(saga_env.client, order.id)).key
     async with serve(replace(site, callback_secret="s" * 32)) as base, httpx2.AsyncClient(timeout=60) as http:

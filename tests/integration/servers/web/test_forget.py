@@ -8,22 +8,24 @@ from pathlib import Path
 import pytest
 
 from countermand import Principal, SagaState
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.session_state import Say, TurnState
-from countermand.agents.swarm.lines import load_lines
-from countermand.agents.swarm.snapshot import handle_of
-from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.connection import Connection
-from countermand.runtime.erasure import Erased, NotErased, forget
+from countermand.agents.batch.lines import BatchLine, load_lines, split_into_pages, store_pages
+from countermand.agents.batch.snapshot import handle_of
+from countermand.agents.chat.session_state import SendMessageRequest, TurnState
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.cache.connection import RedisConnection
+from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.runtime.erasure import ErasureRefused, ErasureReport, forget
+from countermand.saga import SagaOptions
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
-from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, Salts
+from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, SaltStore
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import describe_workflow
-from countermand.saga.model.pending import Completion
+from countermand.saga.history.temporal_queries import owned_by
+from countermand.saga.model.pending import StepCompletion
 from countermand.saga.policy.approvals import pending_approvals
-from countermand.saga.recovery.completions import complete
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.completion_delivery import complete
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.servers import until
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -41,7 +43,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     bobs = await shop.say("order", "hello", "customer-other")
     chat = replace(shop.served.site.template, session=shop.tenant, tenant=shop.tenant)
     file = await chat.attach("address.txt", b"Ada lives in London")
-    await chat.result(await chat.say(Say(turn_id="1", text="hello", by="ada", attachments=(file,))))
+    await chat.result(await chat.say(SendMessageRequest(turn_id="1", text="hello", by="ada", attachments=(file,))))
     quote = await shop.say("order", shop.served.order())
     order = await shop.say("order", "yes", wait=False)
     session = order.partition("/")[0]
@@ -52,7 +54,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     await until(has_asked)
 
     key = (await read_saga(client, quote)).steps[0].call.key
-    await complete(client, Completion(key=key, status="failed", reason="Ada has no funds", by="bank"))
+    await complete(client, StepCompletion(key=key, status="failed", reason="Ada has no funds", by="bank"))
 
     async def completions() -> list[str]:
         return [run.id async for run in client.list_workflows(f"WorkflowId STARTS_WITH 'completion/{quote}'")]
@@ -70,12 +72,12 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
             if await describe_workflow(client, name)
         ]
 
-    async with Connection(page_valkey.url, PATIENT) as redis:
+    async with RedisConnection(page_valkey.url, PATIENT) as redis:
         with (
-            closing(Salts(tmp_path / SALTS_FILE)) as salts,
-            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
+            closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
         ):
-            with pytest.raises(NotErased, match="has not ended, so nothing was erased"):
+            with pytest.raises(ErasureRefused, match="has not ended, so nothing was erased"):
                 await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
             await shop.post("/api/stop", {"saga": order})
             await until(ended)
@@ -89,7 +91,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
 
             erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
-            assert erased == Erased(conversations=2, batches=0, sagas=3)
+            assert erased == ErasureReport(conversations=2, batches=0, sagas=3)
             assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
         assert await redis.redis.keys(f"*{session}*") == []
     assert data_key not in database_files(tmp_path)
@@ -114,15 +116,46 @@ async def test_a_batch_is_erased_without_another_tenants_equal_lines(
         return await describe_workflow(client, own.pages[0].workflow_id) is None
 
     async def listed() -> int:
-        return (await client.count_workflows(f"WorkflowId = 'swarm/{own.id}'")).count
+        return (await client.count_workflows(f"WorkflowId = 'batch/{own.id}'")).count
 
     await until(listed)
-    async with Connection(page_valkey.url, PATIENT) as redis:
+    async with RedisConnection(page_valkey.url, PATIENT) as redis:
         with (
-            closing(Salts(tmp_path / SALTS_FILE)) as salts,
-            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
+            closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
         ):
             await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
     await until(deleted)
     assert [line.text for line in await load_lines(client, foreign)] == ["hello"]
+
+
+async def test_the_lines_of_a_batch_of_0_4_are_erased(shop: Shop, page_valkey: RedisServer, tmp_path: Path) -> None:
+    client = shop.served.client
+    batch, pages = split_into_pages(f"old-{shop.tenant}", [BatchLine(number=1, id="a", text="Ada lives in London")])
+    await store_pages(client, pages, task_queue="nobody")
+    workflow = await client.start_workflow(
+        "Swarm",
+        {"batch": batch.model_dump(), "file": "old.csv"},
+        id=f"swarm/{batch.id}",
+        task_queue="nobody",
+        search_attributes=owned_by(SagaOptions(), Principal(user="ada", tenant=shop.tenant)),
+    )
+    await workflow.terminate()
+
+    async def listed_as_closed() -> int:
+        return (await client.count_workflows(f"WorkflowId = '{workflow.id}' AND ExecutionStatus = 'Terminated'")).count
+
+    async def deleted() -> bool:
+        return await describe_workflow(client, pages[0].workflow_id) is None
+
+    await until(listed_as_closed)
+    async with RedisConnection(page_valkey.url, PATIENT) as redis:
+        with (
+            closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+        ):
+            erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
+
+    assert erased == ErasureReport(conversations=0, batches=1, sagas=0)
+    await until(deleted)

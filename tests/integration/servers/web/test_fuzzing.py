@@ -7,8 +7,8 @@ from urllib.parse import quote
 import pytest
 from pydantic import JsonValue
 
-from countermand.agents.chat.session import ChatSession
-from countermand.saga.records.lines import Search
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.saga.records.search import SagaQuery
 from countermand.servers.web.app import ENDPOINTS
 from countermand.servers.web.events import TOPICS
 from tests.support.servers.callers import bearer
@@ -53,7 +53,7 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         "/api/revocations": [{"id": saga, "after": saga, "since": "2026-01-01T00:00Z", "user": "ada", "last": True}],
         "/api/revocations/confirm": [{"job": "none", "reason": ""}],
         "/api/revocations/stop": [{"job": "none"}],
-        "/api/swarms": [{"batch": "none", "action": "pause"}],
+        "/api/batches/control": [{"batch": "none", "action": "pause"}],
         "/api/batches/check": [{"name": "a.csv", "content": "text\nhi"}],
         "/api/batches": [{"name": "a.csv", "content": "text"}],
         "/api/faults": [{"fault": "dns", "on": False}],
@@ -68,7 +68,7 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         else:
             start, variable, _ = path.partition("{")
             requests += [(method, start + (text if variable else f"?state={text}"), b"") for text in texts]
-    requests += [("GET", f"/api/sagas?{name}={text}", b"") for name in Search.model_fields for text in texts]
+    requests += [("GET", f"/api/sagas?{name}={text}", b"") for name in SagaQuery.model_fields for text in texts]
     requests += [("GET", f"/api/live?topic={topic}:{text}", b"") for topic in TOPICS for text in texts]
 
     async def turns() -> int:

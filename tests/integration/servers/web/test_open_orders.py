@@ -8,11 +8,11 @@ import httpx2
 import pytest
 
 from countermand import Policy, Principal, SagaState
-from countermand.agents.chat.turn import GraphTurn
-from countermand.cache.checkpoints import SqlSaver
-from countermand.cache.connection import Connection
-from countermand.runtime.erasure import NotErased, forget
-from countermand.saga.audit.log import SALTS_FILE, Salts
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.cache.connection import RedisConnection
+from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.runtime.erasure import ErasureRefused, forget
+from countermand.saga.audit.log import SALTS_FILE, SaltStore
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.servers import until
@@ -35,7 +35,7 @@ async def test_an_open_order_is_approved_and_stopped(
     async with (
         serve(replace(site, template=template)) as url,
         httpx2.AsyncClient(base_url=url, timeout=60, headers=shop.http.headers) as http,
-        Connection(page_valkey.url, PATIENT) as redis,
+        RedisConnection(page_valkey.url, PATIENT) as redis,
     ):
         desk, turn = replace(shop, http=http), ""
         for item in "flight", "hotel":
@@ -51,9 +51,9 @@ async def test_an_open_order_is_approved_and_stopped(
             run["resume"] = [{**grant, "interruptId": f"{request.id}@{request.digest}"}]
             assert f"{turn}:saga" in (await desk.post("/agui", run, "operator-own")).text
         with (
-            closing(Salts(tmp_path / SALTS_FILE)) as salts,
-            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
-            pytest.raises(NotErased),
+            closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
+            pytest.raises(ErasureRefused),
         ):
             await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 

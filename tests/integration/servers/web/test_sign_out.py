@@ -11,7 +11,7 @@ from sqlalchemy import select
 from countermand.saga.audit.database import SignInRow, read_log
 from countermand.saga.audit.log import LOG_FILE
 from countermand.servers.access.control import AccessControl
-from countermand.servers.access.sign_ins import SignIns
+from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import token_hash
 from tests.support.servers.callers import bearer
 from tests.support.servers.web_servers import TOKEN, Served, serve
@@ -32,7 +32,7 @@ async def status_at(url: str, headers: dict[str, str]) -> int:
 async def test_signing_out_ends_a_copied_cookie_and_an_open_page_on_another_replica(served: Served) -> None:
     laptop = await signed_in(served.url)
     phone = await signed_in(served.url)
-    with closing(SignIns(served.site.state_folder / LOG_FILE)) as sign_ins:
+    with closing(BrowserSessionStore(served.site.state_folder / LOG_FILE)) as sign_ins:
         async with serve(replace(served.site, sign_ins=sign_ins)) as replica, httpx2.AsyncClient(timeout=60) as http:
             async with http.stream("GET", f"{replica}/api/live", headers=laptop) as page:
                 assert page.status_code == 200
@@ -54,7 +54,7 @@ async def test_a_session_needs_its_signed_cookie_and_ends_with_its_token(served:
 
 
 def test_an_expired_session_is_not_live_and_is_deleted(tmp_path: Path) -> None:
-    with closing(SignIns(tmp_path / LOG_FILE)) as sign_ins:
+    with closing(BrowserSessionStore(tmp_path / LOG_FILE)) as sign_ins:
         expired = sign_ins.begin(time.time() - 1)
         assert not sign_ins.is_live(expired)
         live = sign_ins.begin(time.time() + 60)

@@ -15,18 +15,18 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 from pydantic import Field
 
-from countermand import Countermand, Frozen, Guarantees, StepContext, ToolRefused, compensable
+from countermand import Countermand, FrozenModel, Guarantees, StepContext, ToolRefused, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 
 Bug = Literal["raises", "empty", "wrong key"]
 
 
-class Wish(Frozen):
+class Wish(FrozenModel):
     item: str
     card_token: str = Field(pattern=r"^\w+$")
 
 
-class Booking(Frozen):
+class Booking(FrozenModel):
     booking_id: str
 
 

@@ -11,8 +11,8 @@ from countermand import (
     Countermand,
     SagaRolledBack,
 )
-from countermand.agents.calls.recorder import read_runs
-from countermand.runtime.audit_log import open_checkpoints
+from countermand.agents.langgraph.transaction.run_recorder import read_runs
+from countermand.runtime.databases import open_checkpoints
 from countermand.testing.replay.bundle import make_bundle
 from countermand.testing.replay.generated_test import source_of_test
 

@@ -9,9 +9,9 @@ from temporalio.client import Client
 
 from countermand import Plan, PlannedStep, SagaState, Trust, compensable, irreversible, read_only
 from countermand.saga import PlannedSaga
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.reports import Compensation
-from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.types import CallOutcome, JsonObject, ProbeAnswer, ProbeResult, StepContext
 from countermand.tools import ToolDeclarationError
 from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
@@ -49,11 +49,11 @@ def seats_left() -> int:
 
 @pytest.fixture
 async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    async def find(call: StepContext, _args: JsonObject) -> Probed[Booking]:
+    async def find(call: StepContext, _args: JsonObject) -> ProbeResult[Booking]:
         payment_id = f"pay-{call.step_key}"
         if payment_id in SHOP.paid:
-            return Probed(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
-        return Probed(ProbeAnswer.NOT_LANDED)
+            return ProbeResult(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
+        return ProbeResult(ProbeAnswer.NOT_LANDED)
 
     book = compensable(undo=cancel_seat, probe=find)(book_seat).declaration
     count = read_only()(seats_left).declaration
@@ -72,7 +72,7 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
 
     key = report.steps[1].key
     assert report.state is SagaState.COMPENSATED
-    assert report.steps[1].compensation is Compensation.DONE
+    assert report.steps[1].compensation is CompensationStatus.DONE
     assert SHOP.ledger == [(key, "do"), (undo_key_of(key), "undo")]
     assert SHOP.paid == {}
 
@@ -110,7 +110,7 @@ async def test_declared_ids_are_checked_without_a_model_of_the_result(
 async def test_a_tool_exception_is_a_refusal(house: DemoEnv) -> None:
     report = await house.run_plan(PlannedStep(tool="book_seat", args={"amount": 5000}))
 
-    assert report.steps[0].outcome is Outcome.REFUSED
+    assert report.steps[0].outcome is CallOutcome.REFUSED
     assert report.cause is not None
     assert "the house is sold out" in report.cause.message
 

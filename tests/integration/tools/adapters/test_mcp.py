@@ -29,10 +29,10 @@ from countermand import (
     compensable,
     read_only,
 )
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.reports import Compensation, StepReport
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.reports import CompensationStatus, StepReport
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import JsonObject, Outcome
+from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.testing import ScriptedModel
 from countermand.tools import ToolDeclarationError
 from countermand.tools.adapters.saga_tool import SagaTool
@@ -85,7 +85,7 @@ async def adapted(
         yield env
 
 
-def ended(step: StepReport) -> tuple[str, Outcome | None, Compensation]:
+def ended(step: StepReport) -> tuple[str, CallOutcome | None, CompensationStatus]:
     return step.tool, step.outcome, step.compensation
 
 
@@ -94,7 +94,7 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv
 
     key = report.steps[0].key
     assert report.state is SagaState.COMPENSATED
-    assert ended(report.steps[0]) == ("charge", Outcome.DONE, Compensation.DONE)
+    assert ended(report.steps[0]) == ("charge", CallOutcome.DONE, CompensationStatus.DONE)
     assert shop.ledger == [(key, "do"), (undo_key_of(key), "undo")]
     assert shop.paid == {}
 
@@ -123,14 +123,14 @@ async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted
 
     report = await impatient.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
 
-    assert ended(report.steps[0]) == ("charge", Outcome.UNKNOWN, Compensation.DONE)
+    assert ended(report.steps[0]) == ("charge", CallOutcome.UNKNOWN, CompensationStatus.DONE)
     assert shop.paid == {}
 
 
 async def test_an_error_can_be_declared_a_refusal_with_the_servers_message(adapted: DemoEnv) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 5000}))
 
-    assert report.steps[0].outcome is Outcome.REFUSED
+    assert report.steps[0].outcome is CallOutcome.REFUSED
     assert report.cause is not None
     assert "too much for this card" in report.cause.message
 
@@ -210,7 +210,11 @@ async def test_an_error_after_the_effect_leaves_the_call_in_doubt(sagas: Counter
         sagas, compensable(undo=loaded["release"])(CHANGES[change](loaded["reserve"])), {"item": "lamp"}
     )
 
-    assert (report.state, report.steps[0].outcome, reserved) == (SagaState.NEEDS_ATTENTION, Outcome.UNKNOWN, ["lamp"])
+    assert (report.state, report.steps[0].outcome, reserved) == (
+        SagaState.NEEDS_ATTENTION,
+        CallOutcome.UNKNOWN,
+        ["lamp"],
+    )
 
 
 async def test_a_timeout_is_no_refusal_even_if_errors_are_declared_as_such(sagas: Countermand) -> None:

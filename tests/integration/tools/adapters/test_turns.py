@@ -14,12 +14,12 @@ from temporalio.client import Client
 from countermand import SagaState, compensable
 from countermand.agents import ServedGraph
 from countermand.agents.chat.client import ToolNotServed
-from countermand.agents.chat.turn_messages import TurnResult
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.options import Execution
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.tools.decorator import read_only
+from countermand.tools.decorators import read_only
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent

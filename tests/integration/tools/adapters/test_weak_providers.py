@@ -11,12 +11,12 @@ from temporalio.client import Client
 
 from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.operations import settled
-from countermand.saga.model.options import Execution, Guarantees
-from countermand.saga.model.tool import ToolSpec
-from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
-from countermand.saga.recovery.residuals import latest_report
+from countermand.saga.model.tool_options import Execution, Guarantees
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.recovery.residuals_client import latest_report
 from countermand.testing.servers import until
-from countermand.tools.adapters.results import ExternalResult
+from countermand.tools.adapters.result_serialization import UntypedResult
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
@@ -36,8 +36,8 @@ def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     return run
 
 
-async def _finds_nothing(_step: StepContext, _args: JsonObject) -> Probed[ExternalResult]:
-    return Probed(ProbeAnswer.NOT_LANDED)
+async def _finds_nothing(_step: StepContext, _args: JsonObject) -> ProbeResult[UntypedResult]:
+    return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_off(roll_back: RollBack) -> None:

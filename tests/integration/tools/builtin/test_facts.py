@@ -7,13 +7,13 @@ import pytest
 from langchain_core.messages import ToolMessage
 from temporalio.client import Client
 
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, StepContext
+from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact
-from countermand.tools.decorator import read_only
+from countermand.tools.decorators import read_only
 from order_desk.testing import WorldUnderTest
 from tests.support.models.desks import one_agent
 from tests.support.servers.redis_servers import RedisServer, valkey_program
@@ -22,15 +22,15 @@ from tests.support.servers.shared_cache import Shared, worker
 Script = Callable[..., str]
 
 
-class City(Frozen):
+class City(FrozenModel):
     name: str
 
 
-class Asked(Frozen):
+class Asked(FrozenModel):
     pass
 
 
-class StoredCity(Frozen):
+class StoredCity(FrozenModel):
     city: City | None
 
 

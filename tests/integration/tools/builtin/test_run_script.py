@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from countermand import ToolRefused
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
 from tests.support.models.chat_orders import BYE, TEXT, calls

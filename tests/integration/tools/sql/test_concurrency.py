@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from countermand import PlannedStep, SagaState
-from countermand.operations import Choice, Decision, decide, revoke
-from countermand.saga.recovery.recover import recover
+from countermand.operations import ResidualAction, ResidualDecision, decide, revoke
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.support.providers.pauses import REFUSED, Handle, paused_after
 from tests.support.sagas.env import SagaEnv
@@ -38,7 +38,7 @@ async def waiting(env: SagaEnv, bank: OtherProgram, call: PlannedStep) -> Handle
 
 
 @pytest.mark.parametrize("tool", ["add_amount", "update_balance"])
-async def test_a_swarm_on_one_row_leaves_exactly_its_committed_sales(
+async def test_a_batch_on_one_row_leaves_exactly_its_committed_sales(
     saga_env: SagaEnv, bank: OtherProgram, tool: str, full: bool
 ) -> None:
     fails = [no % 3 == 2 for no in range(20 if full else 6)]
@@ -138,7 +138,9 @@ async def test_a_residual_keeps_its_row_until_it_is_decided(saga_env: SagaEnv, b
     assert "busy: accounts 1 is still in use by another saga" in cause.message
 
     await decide(
-        saga_env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="test", reason="removed")
+        saga_env.client,
+        holder.id,
+        ResidualDecision(step_no=1, choice=ResidualAction.DONE_BY_HAND, by="test", reason="removed"),
     )
     await saga_env.run_plan(step("update_balance", 1, 1))
     assert balances(bank) == [51, 50]

@@ -10,8 +10,8 @@ from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import undo_key_of
-from countermand.saga.model.tool import Declared
+from countermand.saga.model.idempotency_keys import undo_key_of
+from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.tools.sql import Rows, sql_tool
 from tests.support.contract import check_tool
@@ -28,7 +28,7 @@ def new_call() -> StepContext:
     return step_context(f"s{number}")
 
 
-async def undo(tool: Declared, call: StepContext, args: BaseModel) -> bool:
+async def undo(tool: DeclaredTool, call: StepContext, args: BaseModel) -> bool:
     assert tool.declaration.undo is not None
     undone = await tool.declaration.undo(call.model_copy(update={"key": undo_key_of(call.key)}), args, None)
     return undone.effective
@@ -47,7 +47,7 @@ def write(shop: DatabaseUnderTest, statement: str) -> None:
     [(sell, Sell(order_no=7, item="lamp")), (rework, Rework(id=1)), (list_stock, Nothing())],
     ids=["sell", "rework", "list_stock"],
 )
-async def test_a_tool_keeps_the_contract(tool: Declared, args: BaseModel, shop: DatabaseUnderTest) -> None:
+async def test_a_tool_keeps_the_contract(tool: DeclaredTool, args: BaseModel, shop: DatabaseUnderTest) -> None:
     async def sample() -> BaseModel:
         fill(shop.database.url)
         return args

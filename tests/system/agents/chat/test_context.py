@@ -11,10 +11,10 @@ from temporalio.client import Client
 from countermand import SagaState
 from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.chat.store import STEP, TEXT
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.messages import MAX_CONVERSATION_BYTES
 from countermand.cache.connection import ConnectionOptions
-from countermand.cache.feed import BEGINNING
+from countermand.cache.session_feed import BEGINNING
 from countermand.cache.values import FeedEvent
 from order_desk.testing import WorldUnderTest
 from tests.support.contexts import settled_context

@@ -6,8 +6,8 @@ import pytest
 from temporalio.client import WorkflowHandle
 
 from countermand.agents.chat.client import SessionBusy
-from countermand.agents.chat.session import MAX_QUEUED, ChatSession
 from countermand.agents.chat.session_state import MAX_TEXT, SessionInput, SessionStatus, TurnState
+from countermand.agents.chat.workflows.chat_session import MAX_QUEUED, ChatSession
 from countermand.agents.messages import MAX_CONVERSATION_BYTES
 from countermand.testing.servers import until
 from tests.support.contexts import settled_context

@@ -11,11 +11,11 @@ from decimal import Decimal
 import pytest
 
 from countermand import Policy, SagaState
-from countermand.agents.chat.graph_state import ChatGraph
+from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.team.team import Team
 from countermand.saga import CauseKind
+from countermand.saga.model.model_budgets import Budget, BudgetUsage, ModelBudgets
 from countermand.saga.model.policy import Money
-from countermand.saga.model.usage import Budget, ModelBudgets, Used
 from countermand.saga.policy.approvals import decide_approval
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
@@ -150,7 +150,7 @@ async def test_a_budget_in_money_needs_the_price_of_the_model(saga_env: DemoEnv,
 
 def test_fractions_of_a_cent_add_up_to_a_budget() -> None:
     budget = Budget(money=Money(amount=1, currency="usd"))
-    half = Used(tokens=60, money={"usd": Decimal("0.5")})
+    half = BudgetUsage(tokens=60, money={"usd": Decimal("0.5")})
 
-    assert not budget.is_used_up(half.plus(Used(money={"eur": Decimal(5)})))
+    assert not budget.is_used_up(half.plus(BudgetUsage(money={"eur": Decimal(5)})))
     assert budget.is_used_up(half.plus(half))

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from countermand import Agent, CountermandPlugin, Team, Toolset
 from countermand.agents.models.scripted import OfflineModel
-from countermand.cache.connection import Connection, SharedRate
+from countermand.cache.connection import RedisConnection, RedisRateLimiter
 from countermand.runtime.worker import build_worker
 from tests.support.models.desks import built
 from tests.support.sagas.env import SagaEnv
@@ -33,12 +33,12 @@ async def test_the_graphs_of_several_workers_share_the_rate(temporal_local: Clie
     graph = built(Team(agents=(Agent(name="desk", instructions="Greet.", model=model),)))
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(
-            Connection(stack.enter_context(RedisServer(valkey_program(), tmp_path)).url, PATIENT)
+            RedisConnection(stack.enter_context(RedisServer(valkey_program(), tmp_path)).url, PATIENT)
         )
         envs: list[SagaEnv] = []
         for number in range(3):
             plugin = CountermandPlugin(Toolset())
-            plugin.graphs.model_rate = SharedRate(redis, "models", per_second=1)
+            plugin.graphs.model_rate = RedisRateLimiter(redis, "models", per_second=1)
             client = Client(temporal_local.service_client, namespace=temporal_local.namespace, plugins=[plugin])
             envs.append(SagaEnv(client, f"rated-{number}"))
             await stack.enter_async_context(build_worker(client, task_queue=envs[-1].task_queue))

@@ -10,7 +10,7 @@ from langchain_core.messages import HumanMessage, ToolMessage
 from pydantic import JsonValue
 
 from countermand import SagaState
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.saga.model.types import JsonObject

@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from countermand.agents.chat.client import TurnLost
-from countermand.agents.chat.ending import Ending
-from countermand.agents.chat.session import ChatSession
+from countermand.agents.chat.client import TurnTerminated
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.agents.chat.workflows.chat_session import ChatSession
 from tests.support.contexts import settled_context
 from tests.support.models.desks import built
 from tests.support.models.travel import GRAPH, TOOLSET, TRAVEL
@@ -19,10 +19,10 @@ SERVED = TOOLSET
 async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None:
     talk = saga_env.chat(graph=GRAPH)
     flight, hotel = [await talk.say(f"mail_later:hi book_item:{what}") for what in ("flight", "hotel")]
-    assert (hotel.ending, BOOKS[flight.saga.id].booked) == (Ending.OPEN, ["flight", "hotel"])
+    assert (hotel.ending, BOOKS[flight.saga.id].booked) == (TurnOutcome.OPEN, ["flight", "hotel"])
     assert "Without your reply by" in hotel.text
 
-    assert (await talk.say("book_item:car")).ending is Ending.COMPENSATED
+    assert (await talk.say("book_item:car")).ending is TurnOutcome.COMPENSATED
     assert BOOKS[flight.saga.id] == Books()
 
 
@@ -30,7 +30,7 @@ async def test_a_saga_of_several_messages_commits_and_can_be_revoked(saga_env: S
     talk = saga_env.chat(graph=GRAPH)
     tickets = [await talk.begin(text) for text in ("book_item:flight", "book_item:hotel commit_transaction")]
     turns = [await talk.chat.result(ticket) for ticket in tickets]
-    assert [turn.ending for turn in turns] == [Ending.OPEN, Ending.COMMITTED]
+    assert [turn.ending for turn in turns] == [TurnOutcome.OPEN, TurnOutcome.COMMITTED]
     assert BOOKS[turns[0].saga.id].booked == ["flight", "hotel"]
 
     await talk.say("revoke_transaction commit_transaction")
@@ -46,7 +46,7 @@ async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv
     context = await settled_context(saga_env.client, talk.chat.session)
     assert "Rolled back: no reply came by" in str(context.messages[-1])
     assert BOOKS[saga_id] == Books()
-    assert (await talk.say("commit_transaction")).ending is Ending.NO_EFFECT
+    assert (await talk.say("commit_transaction")).ending is TurnOutcome.NO_EFFECT
 
 
 async def test_stopping_a_later_turn_or_closing_the_session_undoes_all(saga_env: SagaEnv) -> None:
@@ -68,6 +68,6 @@ async def test_a_message_for_a_terminated_saga_is_not_acted_on(saga_env: SagaEnv
     talk = saga_env.chat(graph=GRAPH)
     await saga_env.client.get_workflow_handle((await talk.say("book_item:flight")).saga.id).terminate()
 
-    with pytest.raises(TurnLost):
+    with pytest.raises(TurnTerminated):
         await talk.say("commit_transaction")
-    assert (await talk.say("book_item:hotel commit_transaction")).ending is Ending.COMMITTED
+    assert (await talk.say("book_item:hotel commit_transaction")).ending is TurnOutcome.COMMITTED

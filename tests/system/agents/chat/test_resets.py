@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from countermand import SagaState
-from countermand.agents.chat.session import ChatSession
-from countermand.agents.chat.turn import GraphTurn
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.messages import as_json
 from countermand.saga import CauseKind
 from countermand.saga.model.reports import SagaReport

@@ -7,9 +7,9 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Policy, SagaState
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.team import Team
 from countermand.runtime.worker import build_worker

@@ -6,10 +6,10 @@ import pytest
 from langchain_core.messages import ToolMessage
 
 from countermand import Agent, SagaState
-from countermand.agents.chat.graph_state import ChatGraph
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.models.clients import WINDOW
-from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
+from countermand.agents.models.scripted import ScriptCall, ScriptExpectation, ScriptStep
 from countermand.agents.team.team import Team
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
@@ -75,8 +75,8 @@ async def test_when_one_agents_step_fails_another_agents_charge_is_undone(saga_e
 
 
 async def test_a_script_can_expect_the_agent(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    concierge = ScriptStep(expect=Expect(agent="concierge"), calls=(ScriptCall(tool="transfer_to_billing"),))
-    billing = ScriptStep(expect=Expect(agent="billing"), say="Nothing to charge.")
+    concierge = ScriptStep(expect=ScriptExpectation(agent="concierge"), calls=(ScriptCall(tool="transfer_to_billing"),))
+    billing = ScriptStep(expect=ScriptExpectation(agent="billing"), say="Nothing to charge.")
     result = await (await saga_env.start_turn(TEXT, model=script(concierge, billing), graph=desk)).result()
 
     assert result.text == "Nothing to charge."

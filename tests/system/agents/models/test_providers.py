@@ -17,7 +17,7 @@ from countermand.agents.models.prices import PricesInvalid, load_prices, usage_o
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.saga import CauseKind
-from countermand.saga.model.usage import ModelCost, Usage
+from countermand.saga.model.model_budgets import ModelCost, ModelUsage
 from order_desk.inventory import quote_order
 from order_desk.toolset import DEMO
 from tests.support.model_server import Provider, serve_provider
@@ -71,7 +71,7 @@ async def test_a_providers_answer_is_streamed_with_its_calls_and_its_usage(provi
 
     (call,) = answer.tool_calls
     assert (call["name"], call["args"]["hostname"]) == ("quote_order", "ada.example.dev")
-    assert usage_of(answer, kind, None) == Usage(requests=1, input_tokens=50, output_tokens=10)
+    assert usage_of(answer, kind, None) == ModelUsage(requests=1, input_tokens=50, output_tokens=10)
     assert provider.requests[0].endswith(" stream")
 
 

@@ -11,7 +11,7 @@ import pytest
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError
 
-from countermand.runtime.embedded.endpoints import EmbeddedError, make_folder
+from countermand.runtime.embedded.endpoints import EmbeddedServerError, make_folder
 from tests.support.commands import Commands, Running
 
 
@@ -66,5 +66,5 @@ def test_an_existing_state_folder_is_closed_to_others(tmp_path: Path) -> None:
 def test_a_state_folder_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.getuid", lambda: 12345)
 
-    with pytest.raises(EmbeddedError, match="belongs to another user: set COUNTERMAND_STATE_FOLDER"):
+    with pytest.raises(EmbeddedServerError, match="belongs to another user: set COUNTERMAND_STATE_FOLDER"):
         make_folder(tmp_path)

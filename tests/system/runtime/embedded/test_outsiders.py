@@ -13,8 +13,8 @@ from temporalio.common import RawValue
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
-from countermand.saga.driven.messages import EndRequest
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.workflows.messages import EndRequest
 from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.commands import Commands, Running

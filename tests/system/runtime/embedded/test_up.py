@@ -73,10 +73,10 @@ async def test_every_server_listens_only_on_127_0_0_1(running: Running) -> None:
             await asyncio.open_connection("127.0.0.2", port)
 
 
-async def test_the_swarms_worker_has_a_lower_priority(running: Running) -> None:
-    chats, swarms = (running.server(f"--queues {queues}") for queues in ("chats", "swarms"))
+async def test_the_batches_worker_has_a_lower_priority(running: Running) -> None:
+    chats, batches = (running.server(f"--queues {queues}") for queues in ("chats", "batches"))
 
-    assert os.getpriority(os.PRIO_PROCESS, swarms) > os.getpriority(os.PRIO_PROCESS, chats)
+    assert os.getpriority(os.PRIO_PROCESS, batches) > os.getpriority(os.PRIO_PROCESS, chats)
 
 
 @pytest.mark.gate

@@ -12,7 +12,7 @@ import pytest
 
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLog, Salts, read_heads
+from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLog, SaltStore, read_heads
 from countermand.saga.audit.verify import verify
 from tests.support.audit.trails import done_by_hand, order
 from tests.support.servers.postgres import dsn, serve_postgresql
@@ -71,10 +71,10 @@ def test_fifty_concurrent_appends_from_four_processes_make_one_log_on_postgresql
 @pytest.mark.gate
 def test_the_log_on_postgresql_forgets_and_amends_as_on_sqlite(tmp_path: Path, postgresql: str) -> None:
     signer = create_development_key(tmp_path)
-    with closing(AuditLog(postgresql, salts=Salts(postgresql), signer=signer)) as log:
+    with closing(AuditLog(postgresql, salts=SaltStore(postgresql), signer=signer)) as log:
         first = log.append("pg", order("pg"))
         assert log.append("pg", order("pg")) == first
         assert log.append("pg", done_by_hand("pg")).previous is not None
-    with closing(Salts(postgresql)) as salts:
+    with closing(SaltStore(postgresql)) as salts:
         assert salts.forget("pg")
         assert salts.find("pg") is None

@@ -9,9 +9,9 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.reports import Compensation
-from countermand.saga.model.types import Outcome
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.recovery.saga_reader import read_saga
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.keys import parsed
@@ -107,7 +107,7 @@ async def test_every_report_names_an_undo_that_failed_and_its_reason(runner: Sag
     assert shown.state is SagaState.NEEDS_ATTENTION
     assert shown.residuals == finished.report.residuals
     assert (shown.steps[0].compensation, shown.steps[0].message) == (
-        Compensation.FAILED,
+        CompensationStatus.FAILED,
         "undo of step 1 is refused",
     )
 
@@ -125,11 +125,11 @@ async def test_the_status_during_a_rollback_matches_the_worlds_ledger(runner: Sa
 
     status, undone = seen[0]
     assert status.state is SagaState.COMPENSATING
-    assert [step.outcome for step in status.steps[:3]] == [Outcome.DONE] * 3
+    assert [step.outcome for step in status.steps[:3]] == [CallOutcome.DONE] * 3
     assert [step.compensation for step in status.steps[:3]] == [
-        Compensation.PENDING,
-        Compensation.PENDING,
-        Compensation.DONE,
+        CompensationStatus.PENDING,
+        CompensationStatus.PENDING,
+        CompensationStatus.DONE,
     ]
     assert undone == [3]
 

@@ -14,7 +14,7 @@ from temporalio.testing import WorkflowEnvironment
 from countermand import (
     CountermandPlugin,
     Execution,
-    Frozen,
+    FrozenModel,
     Pending,
     Plan,
     PlannedStep,
@@ -23,16 +23,16 @@ from countermand import (
     ToolRefused,
     Toolset,
     ToolUnavailable,
-    Undone,
+    UndoResult,
     compensable,
     irreversible,
 )
-from countermand.operations import Choice, Decision, decide, settled
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga, SagaOptions
-from countermand.saga.execution.residuals import SLOW, ResidualsWorkflow
-from countermand.saga.recovery.recover import recover
+from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.recovery.stuck import read_backlog
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import servers
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
@@ -45,7 +45,7 @@ from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook
 
 
-class Entry(Frozen):
+class Entry(FrozenModel):
     account: str
 
 
@@ -60,7 +60,7 @@ class Bank:
         self.pending_debit = False
         self._down_since: datetime | None = None
 
-        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> Undone | Pending:
+        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> UndoResult | Pending:
             now = activity.info().scheduled_time
             self._down_since = self._down_since or now
             if args.account == "credit" and now - self._down_since < self.outage:
@@ -68,7 +68,7 @@ class Bank:
             if args.account == "debit" and self.pending_debit:
                 return Pending(reference="r1", deadline=timedelta(days=1))
             self.reversed.append(args.account)
-            return Undone(effective=True)
+            return UndoResult(effective=True)
 
         @compensable(undo=reverse, execution=Execution(undo_attempts=1))
         async def post(_call: StepContext, args: Entry) -> Entry:
@@ -186,9 +186,13 @@ async def test_an_operator_can_settle_an_undo_that_is_retried(temporal_local: Cl
 
         await until(is_counted)
         assert not await recover(env.client, report.id)
-        assert not (await decide(env.client, report.id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))).settled
+        assert not (
+            await decide(env.client, report.id, ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
+        ).settled
         await decide(
-            env.client, report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace", reason="removed")
+            env.client,
+            report.id,
+            ResidualDecision(step_no=2, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="removed"),
         )
 
         assert (await settled(env.client, report)).state is SagaState.COMPENSATED

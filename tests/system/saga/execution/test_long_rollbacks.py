@@ -7,7 +7,7 @@ from temporalio.worker import Worker
 
 from countermand import Plan, PlannedStep, SagaReport, SagaState
 from countermand.saga import PlannedSaga
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.reports import CompensationStatus
 from tests.support.providers.row_tools import DROPPED, Keep
 
 LARGE = 430
@@ -42,8 +42,8 @@ async def test_an_undo_that_ends_its_activity_harms_no_other_step(temporal_local
 
     assert [residual.step_no for residual in report.residuals] == [1, 2]
     assert [step.compensation for step in report.steps[:3]] == [
-        Compensation.PENDING,
-        Compensation.PENDING,
-        Compensation.DONE,
+        CompensationStatus.PENDING,
+        CompensationStatus.PENDING,
+        CompensationStatus.DONE,
     ]
     assert DROPPED["rows-cancelled"] == [3]

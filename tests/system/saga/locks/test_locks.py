@@ -12,7 +12,7 @@ from temporalio.worker import Replayer
 
 from countermand import (
     CountermandPlugin,
-    Frozen,
+    FrozenModel,
     Plan,
     PlannedStep,
     SagaState,
@@ -21,16 +21,16 @@ from countermand import (
     Toolset,
     compensable,
 )
-from countermand.operations import Choice, Decision, decide, revoke, settled
+from countermand.operations import ResidualAction, ResidualDecision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.locks.service import LocksWorkflow, shard_of
-from countermand.saga.locks.table import Release
+from countermand.saga.locks.table import LockRelease
 from countermand.saga.model.reports import LockWait
-from countermand.saga.model.types import Effect, Principal
-from countermand.saga.planned import PlannedSaga
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.sagas import read_saga
-from countermand.servers.web.sagas import read_view
+from countermand.saga.model.types import EffectKind, Principal
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.workflows.planned_saga import PlannedSaga
+from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
 from countermand.testing.servers import temporal_local
 from tests.support.deleted_histories import delete_history
@@ -46,7 +46,7 @@ LOCKS = shard_of("page:a")
 """Page j has its lock in the same workflow; b and c have theirs in two later ones."""
 
 
-class Text(Frozen):
+class Text(FrozenModel):
     page: str
     text: str
 
@@ -69,7 +69,12 @@ SERVED = Toolset(
     append_text,
     replace(append_text.declaration, name="append_now", execution=_IMPATIENT),
     replace(
-        append_text.declaration, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"
+        append_text.declaration,
+        name="engrave",
+        effect=EffectKind.IRREVERSIBLE,
+        undo=None,
+        undo_name=None,
+        approval="never",
     ),
     replace(append_text.declaration, name="append_with_a", locks=("page:{page}", "page:a"), execution=_IMPATIENT),
     pauses.pause_saga,
@@ -107,7 +112,7 @@ async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
     return saga
 
 
-async def test_a_swarm_leaves_exactly_its_committed_writes(env: SagaEnv, full: bool) -> None:
+async def test_a_batch_leaves_exactly_its_committed_writes(env: SagaEnv, full: bool) -> None:
     letters = "ccf" * (20 if full else 3)
 
     reports = await asyncio.gather(*(env.run_plan(append(one), *[REFUSED] * (one == "f")) for one in letters))
@@ -182,7 +187,9 @@ async def test_a_residual_keeps_its_lock_until_it_is_decided(env: SagaEnv) -> No
     holder = await env.run_plan(append("!"), REFUSED)
 
     cause = (await env.run_plan(append("x", tool="append_now"))).cause
-    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.GIVE_UP, by="test", reason="fine"))
+    await decide(
+        env.client, holder.id, ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="test", reason="fine")
+    )
     await env.run_plan((append("y"), append("z")))
 
     assert cause is not None
@@ -239,7 +246,7 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     first_run = (await locks.describe()).run_id
 
     for _ in range(300):
-        await locks.signal(LocksWorkflow.release, Release(keys=("another step",), at=datetime.now(UTC)))
+        await locks.signal(LocksWorkflow.release, LockRelease(keys=("another step",), at=datetime.now(UTC)))
 
     async def has_continued() -> bool:
         return (await locks.describe()).run_id != first_run
@@ -248,7 +255,11 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     await env.run_plan(append("x", tool="append_now"))
 
     assert pages["a"] == "!"
-    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="grace", reason="removed"))
+    await decide(
+        env.client,
+        holder.id,
+        ResidualDecision(step_no=1, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="removed"),
+    )
     await env.client.get_workflow_handle(f"residuals/{holder.id}").result()
 
 
@@ -300,7 +311,9 @@ async def test_an_operator_releases_no_lock_and_loses_no_release(
     pause.end(fails=True)
     await waiter.result()
     assert pages["a"] == "02"
-    await decide(env.client, other.id, Decision(step_no=1, choice=Choice.GIVE_UP, by="test", reason="fine"))
+    await decide(
+        env.client, other.id, ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="test", reason="fine")
+    )
 
 
 async def test_holds_and_releases_survive_runs_that_no_worker_has_served(env: SagaEnv) -> None:
@@ -315,7 +328,7 @@ async def test_holds_and_releases_survive_runs_that_no_worker_has_served(env: Sa
     for start in (table, None):
         await env.client.start_workflow(LocksWorkflow.run, start, id=LOCKS, task_queue="unserved")
         if start is None:
-            await locks.signal(LocksWorkflow.release, Release(keys=(on_j.id,), at=on_j.at))
+            await locks.signal(LocksWorkflow.release, LockRelease(keys=(on_j.id,), at=on_j.at))
         await locks.terminate()
 
     waiter = await waiting(env, append("2"), holder)

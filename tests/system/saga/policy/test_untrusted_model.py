@@ -7,7 +7,7 @@ import pytest
 from langchain_core.messages import ToolMessage
 
 from countermand import SagaState
-from countermand.agents.chat.turn_messages import TurnResult
+from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.saga.model.types import JsonObject

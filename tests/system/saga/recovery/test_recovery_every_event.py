@@ -12,13 +12,13 @@ from temporalio.service import RPCError
 
 from countermand import Plan, PlannedStep, SagaReport, SagaState
 from countermand.saga import PlannedSaga
-from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.ids import RECOVER, RESIDUALS
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.janitor import SweepInput, sweep
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, key_pattern
@@ -218,7 +218,7 @@ async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run
 
     report = await saga_env.client.get_workflow_handle_for(PlannedSaga.run, handle.id, run_id=new).result()
     assert report.state is SagaState.COMMITTED
-    assert all(step.outcome is Outcome.DONE for step in report.steps)
+    assert all(step.outcome is CallOutcome.DONE for step in report.steps)
     await assert_ledger_agrees(saga_env, [(handle.id, report.state)])
     assert not await recover(saga_env.client, handle.id)
 

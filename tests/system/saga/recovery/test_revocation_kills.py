@@ -13,11 +13,11 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Countermand
-from countermand.saga.revocation.client import Revocation
+from countermand.saga.revocation.client import RevocationReport
 from countermand.settings import Settings
-from tests.integration.revocation.application import Application
-from tests.integration.revocation.machine import run_histories
-from tests.integration.revocation.stores import Fault, MemoryStore, Store
+from tests.integration.saga.revocation.application import Application
+from tests.integration.saga.revocation.machine import run_histories
+from tests.integration.saga.revocation.stores import Fault, MemoryStore, Store
 from tests.support.own_graphs import settings_for
 
 _SPAWN = multiprocessing.get_context("spawn")
@@ -53,10 +53,10 @@ class RestartedApplication:
     def __getattr__(self, method: str) -> Any:  # noqa: ANN401 - any method of the application
         return lambda *args: self._process.submit(_call, method, *args).result()  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType, reportUnknownVariableType]
 
-    def confirm(self, job_id: str, fault: Fault | None) -> Revocation:
+    def confirm(self, job_id: str, fault: Fault | None) -> RevocationReport:
         """After a kill, confirm the job again, as an operator would."""
         try:
-            return cast("Revocation", self._process.submit(_call, "confirm", job_id, fault).result())
+            return cast("RevocationReport", self._process.submit(_call, "confirm", job_id, fault).result())
         except BrokenProcessPool:
             self.kills += 1
             self._process = self._new_process()

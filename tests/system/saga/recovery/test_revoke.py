@@ -7,10 +7,10 @@ from temporalio.client import Client
 
 from countermand import CountermandError, Plan, SagaState
 from countermand.runtime.worker import build_worker
-from countermand.saga.planned import execute_plan
-from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import NotRevocable, revocation
 from countermand.saga.revocation.client import revoke
+from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.testing import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest

@@ -8,7 +8,7 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 from countermand import Plan, SagaReport, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
+from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, StuckCause, StuckWorkflow, stuck_workflows
 from countermand.testing.servers import until
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
@@ -24,9 +24,9 @@ class BrokenRelease:
         raise RuntimeError(f"a bug in a new release, hit by a plan of {len(plan.steps)} steps")
 
 
-async def stuck_as(env: DemoEnv, workflow_id: str) -> Stuck:
+async def stuck_as(env: DemoEnv, workflow_id: str) -> StuckWorkflow:
     """Why a workflow is stuck, once its task has failed often enough."""
-    found: list[Stuck] = []
+    found: list[StuckWorkflow] = []
 
     async def reported() -> bool:
         stuck = await stuck_workflows(env.client, grace_period=timedelta(0))

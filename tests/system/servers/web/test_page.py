@@ -17,7 +17,7 @@ from temporalio.client import WorkflowExecution
 
 from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
-from countermand.saga.history.requests import SAGA_STATE
+from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
@@ -247,9 +247,9 @@ async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
 async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     ticket = await served.say(served.order())
     await page.goto(f"/sagas/{ticket.saga_id}")
-    await page.get_by_role("button", name="Undo this order").click()
+    await page.get_by_role("button", name="Revoke this order").click()
     await expect(page.locator(".prospects li").first).to_contain_text("Can't be undone")
-    await page.get_by_role("button", name="Undo 1 order").click()
+    await page.get_by_role("button", name="Revoke 1 order").click()
     await expect(page.get_by_role("heading", name="Report")).to_be_visible()
     await page.locator(".prospects a").click()
     await expect(page.locator(".head .badge")).to_have_text("Partly undone")
@@ -261,7 +261,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("width", [375, 1200])
-async def test_a_batch_is_previewed_and_taken_back(page: Page, served: Served, width: int, tmp_path: Path) -> None:
+async def test_a_batch_is_previewed_and_revoked(page: Page, served: Served, width: int, tmp_path: Path) -> None:
     async def look(name: str) -> None:
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), name
         assert Findings.model_validate((await Axe().run(page)).response).violations == []
@@ -269,19 +269,19 @@ async def test_a_batch_is_previewed_and_taken_back(page: Page, served: Served, w
 
     await page.set_viewport_size({"width": width, "height": 740})
     lines = "\n".join(json.dumps({"id": line, "text": served.order()}) for line in ("l1", "l2"))
-    await page.goto("/swarms")
+    await page.goto("/batches")
     file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=lines.encode())
     await page.get_by_label("New batch").set_input_files(file)
     await page.get_by_role("button", name="Start 2 orders").click()
-    await page.wait_for_url("**/swarms/*")
+    await page.wait_for_url("**/batches/*")
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     placed = await served.world.active_effects()
 
-    await page.get_by_role("button", name="Undo this batch").click()
+    await page.get_by_role("button", name="Revoke this batch").click()
     await expect(page.locator(".prospects")).to_have_count(2)
     await look("preview")
     assert await served.world.active_effects() == placed
-    await page.get_by_role("button", name="Undo 2 orders").click()
+    await page.get_by_role("button", name="Revoke 2 orders").click()
     await expect(page.get_by_role("heading", name="Report")).to_be_visible()
     await look("report")
 
@@ -298,7 +298,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
 
     additions = {"l1": "", "l2": ", card tok_decline", "l3": " please" * 100}
     lines = "\n".join(json.dumps({"id": id_, "text": served.order() + more}) for id_, more in additions.items())
-    await page.goto("/swarms")
+    await page.goto("/batches")
     await upload(f"{lines}\nnot JSON")
     await expect(page.locator(".upload")).to_contain_text("1 invalid line")
     await upload(lines)
@@ -306,7 +306,7 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
     assert await served.world.ledger() == []
     await page.get_by_role("button", name="Start 3 orders").click()
     # Until then the page lists the batches of other tests, each with a legend.
-    await page.wait_for_url("**/swarms/*")
+    await page.wait_for_url("**/batches/*")
     await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     await expect(page.locator("[data-key=l2] .badge")).to_have_text("Rolled back")
@@ -391,7 +391,7 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
         f"/sagas/{ticket.saga_id}": ".turn",
         "/approvals": ".approval",
         "/residuals": ".residual",
-        "/swarms": ".empty, .card",
+        "/batches": ".empty, .card",
     }.items():
         await page.goto(path)
         await page.locator(ready).first.wait_for()

@@ -12,7 +12,7 @@ from playwright.async_api import Browser, Page, expect
 from countermand import Policy
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.oidc import IdentityProvider
-from countermand.servers.access.users import Quotas
+from countermand.servers.access.users import RequestQuotas
 from countermand.settings import Settings
 from tests.support.servers.oidc_provider import oidc_provider
 from tests.support.servers.web_servers import DEADLINE, ORDER, Served, with_policy
@@ -25,7 +25,7 @@ def access() -> Generator[AccessControl]:
     tenant, roles = f"acme-{uuid.uuid4().hex[:8]}", {"ada": "customer", "bob": "customer", "grace": "approver"}
     with oidc_provider({name: {"role": role, "tenant": tenant} for name, role in roles.items()}) as issuer:
         settings = Settings(oidc_issuer=issuer)
-        yield AccessControl({}, Quotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
+        yield AccessControl({}, RequestQuotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
 
 
 async def test_two_customers_order_at_once_and_see_only_their_own(

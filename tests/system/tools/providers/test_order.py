@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 
 from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
-from countermand.agents.chat.turn import GraphTurn
-from countermand.agents.chat.turn_messages import TurnInput
-from countermand.operations import Choice, Decision, decide, settled
+from countermand.agents.chat.turn_io import TurnInput
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.policy import Limit, Money
-from countermand.testing import Fault, until
-from countermand.tools.providers.aws.load_balancers import Target
+from countermand.testing import InjectedFault, until
+from countermand.tools.providers.aws.load_balancers import AliasTarget
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from order_desk.agent_real import desk
 from order_desk.order_real import TOOLSET
@@ -84,7 +84,7 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     order = await saga_env.patient().start_plan(*UNTIL_THE_MAIL)
     await until(lambda: saga_env.world.fired(waiting))
     found = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
-    elsewhere = Target(address="other.example.net", zone_id="Z2FDTNDATAQYW2")
+    elsewhere = AliasTarget(address="other.example.net", zone_id="Z2FDTNDATAQYW2")
     changed = RouteHostName(hostname="ada.example.dev", targets=(elsewhere,), replaces=found.records)
     await route_host_name.declaration.forward(a_call(), changed)
 
@@ -96,7 +96,9 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     assert (refused.step_no, {residual.status for residual in earlier}) == (ROUTE, {"waiting"})
     assert "was changed since, and is left as it is" in refused.message
     await decide(
-        saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace", reason="removed")
+        saga_env.client,
+        report.id,
+        ResidualDecision(step_no=ROUTE, choice=ResidualAction.DONE_BY_HAND, by="grace", reason="removed"),
     )
     await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()
     assert await in_effect(saga_env) == [("route53", "record")]
@@ -153,7 +155,11 @@ async def test_the_order_leaves_nothing_wherever_it_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
     tools = Toolset(TOOLSET["quote_order"], real_tools)
-    steps, faults = (UNTIL_THE_MAIL, [*Fault]) if full else (UNTIL_THE_MAIL[:3], [Fault.LATE_REQUEST, Fault.KILL])
+    steps, faults = (
+        (UNTIL_THE_MAIL, [*InjectedFault])
+        if full
+        else (UNTIL_THE_MAIL[:3], [InjectedFault.LATE_REQUEST, InjectedFault.KILL])
+    )
 
     report = await check_plan(world, tools, *steps, faults=faults)
 

@@ -11,10 +11,10 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, SagaReport, SagaState
-from countermand.operations import Choice, Decision, decide, settled
-from countermand.saga.driven.messages import Ended
-from countermand.saga.history.requests import if_found
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
+from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.reports import Residual, ResidualStatus
+from countermand.saga.workflows.messages import TransactionResult
 from tests.support.own_graphs import settings_for
 from tests.support.servers.third_party import serve_gitea, serve_radicale
 from tests.system.tools.restorable import random_runs
@@ -81,7 +81,7 @@ async def _judge(sagas: Countermand, site: Site, run: str, before: State, log: l
     An operator first keeps the person's side of each conflict. Only what the report has named may differ then.
     """
     client = await sagas.client()
-    ended = await if_found(client.get_workflow_handle(log[0].saga, result_type=Ended).result())
+    ended = await if_found(client.get_workflow_handle(log[0].saga, result_type=TransactionResult).result())
     assert ended, run
     report = await settled(client, ended.report)
     left = await _concede(sagas, report)
@@ -120,9 +120,11 @@ async def _concede(sagas: Countermand, report: SagaReport) -> list[Residual]:
     while report.state is SagaState.NEEDS_ATTENTION:
         undecided = {ResidualStatus.CONFLICT, ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
         for residual in (residual for residual in report.residuals if residual.status in undecided):
-            choice = Choice.KEEP if residual.conflict else Choice.DONE_BY_HAND
+            choice = ResidualAction.KEEP if residual.conflict else ResidualAction.DONE_BY_HAND
             await decide(
-                client, report.id, Decision(step_no=residual.step_no, choice=choice, by="operator", reason="seen")
+                client,
+                report.id,
+                ResidualDecision(step_no=residual.step_no, choice=choice, by="operator", reason="seen"),
             )
             decided.append(residual)
         report = await settled(client, await sagas.areport(report.id))

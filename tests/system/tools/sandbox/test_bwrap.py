@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from countermand.tools.sandbox import bwrap
-from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
+from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits, SandboxResult
 from tests.support.programs import BUBBLEWRAP
 
-LIMITS = Limits()
+LIMITS = SandboxLimits()
 
 
 @pytest.fixture(autouse=True)
@@ -22,7 +22,7 @@ def _bubblewrap() -> None:
     BUBBLEWRAP.require()
 
 
-async def run_python(source: str, *, limits: Limits = LIMITS, **files: bytes) -> SandboxResult:
+async def run_python(source: str, *, limits: SandboxLimits = LIMITS, **files: bytes) -> SandboxResult:
     return await bwrap.run(files, ["python3", "-c", f"import os, socket, subprocess, time\n{source}"], limits)
 
 
@@ -163,13 +163,13 @@ async def test_memory_and_disk_are_limited_with_a_clear_error(source: str, error
 
 
 async def test_a_script_that_never_ends_is_stopped_and_its_output_is_kept() -> None:
-    result = await run_python("print('begun', flush=True)\nwhile True: pass", limits=Limits(seconds=3))
+    result = await run_python("print('begun', flush=True)\nwhile True: pass", limits=SandboxLimits(seconds=3))
 
     assert (result.timed_out, result.exit_code, result.stdout) == (True, 137, "begun\n")
 
 
 async def test_processor_time_is_limited() -> None:
-    result = await run_python("while True: pass", limits=Limits(cpu_seconds=1, seconds=60))
+    result = await run_python("while True: pass", limits=SandboxLimits(cpu_seconds=1, seconds=60))
 
     assert (result.timed_out, result.exit_code) == (False, 137)
 
@@ -197,7 +197,7 @@ async def test_a_script_that_stops_what_reports_its_outcome(monkeypatch: pytest.
     monkeypatch.setattr(bwrap, "GRACE", 1)
 
     with pytest.raises(SandboxFailed, match="the job prevented the report of its outcome, and was killed"):
-        await run_python("os.kill(os.getppid(), 19)\ntime.sleep(60)", limits=Limits(seconds=1))
+        await run_python("os.kill(os.getppid(), 19)\ntime.sleep(60)", limits=SandboxLimits(seconds=1))
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,11 @@
 import pytest
 
 from countermand.tools.sandbox import microvm
-from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
+from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits, SandboxResult
 from tests.support.programs import BUSYBOX, KERNEL, QEMU
 from tests.system.tools.sandbox.test_bwrap import ATTEMPTS, FORKS
 
-LIMITS = Limits(seconds=30, cpu_seconds=30)
+LIMITS = SandboxLimits(seconds=30, cpu_seconds=30)
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +24,7 @@ async def test_a_missing_kernel_is_named(monkeypatch: pytest.MonkeyPatch) -> Non
         await microvm.run({}, ["true"], LIMITS)
 
 
-async def run_python(source: str, limits: Limits = LIMITS, **files: bytes) -> SandboxResult:
+async def run_python(source: str, limits: SandboxLimits = LIMITS, **files: bytes) -> SandboxResult:
     return await microvm.run(files, ["python3", "-c", source], limits)
 
 
@@ -56,7 +56,7 @@ async def test_a_script_returns_its_outcome_and_has_no_network_no_rights_and_few
 async def test_a_script_that_never_ends_is_stopped_with_its_daemons() -> None:
     source = "import os\nprint('begun', flush=True)\nif os.fork() == 0: os.setsid()\nwhile True: pass"
 
-    result = await run_python(source, Limits(seconds=10))
+    result = await run_python(source, SandboxLimits(seconds=10))
 
     assert (result.timed_out, result.exit_code, result.stdout) == (True, 137, "begun\n")
 

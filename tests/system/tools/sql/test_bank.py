@@ -15,9 +15,9 @@ from temporalio.client import Client, WorkflowFailureError
 from countermand import PlannedStep, SagaReport, SagaState
 from countermand.operations import settled
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.history.requests import SAGA_STATE, if_found
 from countermand.saga.history.runs import all_steps, describe_workflow
-from countermand.saga.recovery.recover import recover
+from countermand.saga.history.temporal_queries import SAGA_STATE, if_found
+from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from tests.support.commands import Commands, Process
 from tests.support.providers.pauses import REFUSED
@@ -30,7 +30,7 @@ SERVED = TOOLS
 ACCOUNTS = range(10)
 OPENING = 100
 STOCK = 10
-"""The row that a swarm sells from."""
+"""The row that a batch sells from."""
 
 
 @dataclass

@@ -10,11 +10,11 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.tools.loading import load_tools
 
 MODULE = """
-    from countermand.saga.model.types import Frozen, StepContext
+    from countermand.saga.model.types import FrozenModel, StepContext
     from countermand import Toolset, read_only
 
 
-    class Nothing(Frozen):
+    class Nothing(FrozenModel):
         pass
 
 

@@ -4,12 +4,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand.runtime.deployment import Builds
-from countermand.runtime.doctor.checks import Status, diagnose
-from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
-from countermand.runtime.key_rotation import KeyUse
+from countermand.runtime.doctor.checks import DoctorStatus, diagnose
+from countermand.runtime.doctor.facts import InstallationFacts, RedisFacts, TemporalFacts
+from countermand.runtime.key_rotation import KeyUsage
+from countermand.runtime.worker_versioning import TaskQueueBuilds
 from countermand.saga.recovery.janitor import JanitorHealth
-from countermand.saga.recovery.stuck import Backlog
+from countermand.saga.recovery.stuck import SagaBacklog
 
 TEMPORAL = TemporalFacts(
     host="temporal.example:7233",
@@ -23,7 +23,7 @@ TEMPORAL = TemporalFacts(
 )
 NEW_YEAR = datetime(2026, 1, 1, tzinfo=UTC)
 REDIS = RedisFacts(url="rediss://redis.example/0", version="8.0.1", memory_limit=2**28, policy="allkeys-lru")
-GOOD = Facts(
+GOOD = InstallationFacts(
     embedded=False,
     temporal=TEMPORAL,
     redis=REDIS,
@@ -38,7 +38,7 @@ def temporal(**changed: object) -> dict[str, object]:
 
 
 def key_use(**use: object) -> dict[str, object]:
-    return temporal(key_use=KeyUse.model_validate(use))
+    return temporal(key_use=KeyUsage.model_validate(use))
 
 
 def redis(**changed: object) -> dict[str, object]:
@@ -48,7 +48,7 @@ def redis(**changed: object) -> dict[str, object]:
 def test_a_good_installation_has_no_problem() -> None:
     findings = diagnose(GOOD)
 
-    assert {finding.status for finding in findings} == {Status.OK}
+    assert {finding.status for finding in findings} == {DoctorStatus.OK}
     assert len(findings) == 15
 
 
@@ -66,13 +66,23 @@ def test_a_good_installation_has_no_problem() -> None:
         ),
         (temporal(retention=timedelta(days=1)), "warning", "kept for 1 days", "--retention 7d -n production"),
         (temporal(unserved_queues=("sagas", "sagas-models")), "error", "none serves sagas, sagas-models", "worker'"),
-        (temporal(unserved_queues=("sagas-swarm",)), "warning", "so batches wait", "worker --queues swarms"),
+        (temporal(unserved_queues=("sagas-batch",)), "warning", "so batches wait", "worker --queues batches"),
         (temporal(janitor=JanitorHealth(problem="it is paused: unpause it")), "error", "it is paused", "unpause it"),
         (temporal(clock_ahead=timedelta(seconds=90)), "error", "90 s ahead of Temporal's", "NTP"),
         (temporal(clock_ahead=timedelta(seconds=-31)), "error", "31 s behind Temporal's", "NTP"),
         (temporal(stuck=("a/t1: it fails",)), "error", "without progress: 1 workflow, such as a/t1", "--status"),
-        (temporal(builds=Builds(current="2", is_current_served=False)), "error", "wait for build 2", "activate"),
-        (temporal(builds=Builds(current="2", abandoned={"1": 3})), "error", "1 has no worker for 3", "upgrade adopt"),
+        (
+            temporal(builds=TaskQueueBuilds(current="2", is_current_served=False)),
+            "error",
+            "wait for build 2",
+            "activate",
+        ),
+        (
+            temporal(builds=TaskQueueBuilds(current="2", abandoned={"1": 3})),
+            "error",
+            "1 has no worker for 3",
+            "upgrade adopt",
+        ),
         ({"redis": "redis://r can't be used"}, "warning", "redis://r can't be used", "COUNTERMAND_REDIS_URL"),
         (redis(version="6.0.16"), "error", "server 6.0.16 at", "upgrade it to 6.2"),
         (redis(policy="noeviction"), "warning", "rejects writes when its memory is full", "allkeys-lru"),
@@ -95,7 +105,7 @@ def test_a_good_installation_has_no_problem() -> None:
 def test_a_broken_installation_has_one_finding_with_the_fix(
     broken: dict[str, object], status: str, found: str, fix: str
 ) -> None:
-    (finding,) = [one for one in diagnose(GOOD.model_copy(update=broken)) if one.status is not Status.OK]
+    (finding,) = [one for one in diagnose(GOOD.model_copy(update=broken)) if one.status is not DoctorStatus.OK]
 
     assert finding.status == status
     assert found in finding.found
@@ -111,24 +121,26 @@ def test_an_old_key_can_go_once_nothing_from_before_the_rotation_is_left() -> No
 def test_a_redis_without_a_memory_limit_may_keep_everything() -> None:
     findings = diagnose(GOOD.model_copy(update=redis(policy="noeviction", memory_limit=0)))
 
-    assert {finding.status for finding in findings} == {Status.OK}
+    assert {finding.status for finding in findings} == {DoctorStatus.OK}
 
 
 def test_embedded_servers_need_no_payload_key() -> None:
     findings = diagnose(GOOD.model_copy(update={"embedded": True, "payload_keys": ()}))
 
-    assert {finding.status for finding in findings} == {Status.OK}
+    assert {finding.status for finding in findings} == {DoctorStatus.OK}
 
 
 @pytest.mark.parametrize(
     ("backlog", "problem"),
     [
-        (Backlog(needs_attention=1), ("rollbacks", Status.ERROR)),
-        (Backlog(rolling_back=1, slow_rollbacks=1), ("rollbacks", Status.WARNING)),
-        (Backlog(audit_appends=1), ("audit log", Status.ERROR)),
+        (SagaBacklog(needs_attention=1), ("rollbacks", DoctorStatus.ERROR)),
+        (SagaBacklog(rolling_back=1, slow_rollbacks=1), ("rollbacks", DoctorStatus.WARNING)),
+        (SagaBacklog(audit_appends=1), ("audit log", DoctorStatus.ERROR)),
     ],
 )
-def test_unfinished_work_is_reported(backlog: Backlog, problem: tuple[str, Status]) -> None:
+def test_unfinished_work_is_reported(backlog: SagaBacklog, problem: tuple[str, DoctorStatus]) -> None:
     findings = diagnose(GOOD.model_copy(update=temporal(backlog=backlog)))
 
-    assert [(finding.check, finding.status) for finding in findings if finding.status is not Status.OK] == [problem]
+    assert [(finding.check, finding.status) for finding in findings if finding.status is not DoctorStatus.OK] == [
+        problem
+    ]

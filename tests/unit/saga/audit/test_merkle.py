@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga.audit.chain import EMPTY_ROOT, Tree, inclusion_ranges, leaf_hash, range_hash
+from countermand.saga.audit.chain import EMPTY_ROOT, MerkleTree, inclusion_ranges, leaf_hash, range_hash
 from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency, verify_inclusion
 
 LEAVES = ["", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"]
@@ -54,19 +54,19 @@ CONSISTENCY: dict[tuple[int, int], list[str]] = {
 }
 
 
-def tree_of(size: int) -> Tree:
-    tree = Tree()
+def tree_of(size: int) -> MerkleTree:
+    tree = MerkleTree()
     for number in range(size):
         data = bytes.fromhex(LEAVES[number]) if number < len(LEAVES) else number.to_bytes(2)
         tree.append(leaf_hash(data))
     return tree
 
 
-def inclusion(tree: Tree, leaf: int, size: int) -> list[bytes]:
+def inclusion(tree: MerkleTree, leaf: int, size: int) -> list[bytes]:
     return [range_hash(leaves, tree.node) for leaves in inclusion_ranges(leaf, size)]
 
 
-def consistency(tree: Tree, first: int, second: int) -> list[bytes]:
+def consistency(tree: MerkleTree, first: int, second: int) -> list[bytes]:
     return [range_hash(leaves, tree.node) for leaves in consistency_ranges(first, second)]
 
 

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
-from countermand.saga.audit.checks import read_entries
 from countermand.saga.audit.database import read_log
-from countermand.saga.audit.entries import Entry, RevokeEntry, StepEntry, digest, proves
-from countermand.saga.audit.log import SALTS_FILE, Salts
+from countermand.saga.audit.entries import AuditEntry, RevokeEntry, StepEntry, digest, proves
+from countermand.saga.audit.log import SALTS_FILE, SaltStore
+from countermand.saga.audit.receipt_checks import read_entries
 from tests.support.audit.trails import NOON, Trail, order
 
 CARD = "tok_4242424242424242"
@@ -19,7 +19,7 @@ SAGA = "private"
 ARGS: JsonValue = {"card": CARD, "email": "ada@example.org", "amount": 4200}
 
 
-def private_order() -> list[Entry]:
+def private_order() -> list[AuditEntry]:
     entries = order(SAGA)
     for place in (1, 2):
         entries[place] = entries[place].model_copy(update={"args": digest(ARGS)})
@@ -48,7 +48,7 @@ def test_no_file_of_the_log_holds_a_secret_or_a_digest_that_could_be_guessed(tra
 def test_data_can_be_proven_until_the_salt_is_deleted(trail: Trail) -> None:
     trail.append(SAGA, private_order())
     stored = stored_args(trail)
-    with closing(Salts(trail.folder / SALTS_FILE)) as salts:
+    with closing(SaltStore(trail.folder / SALTS_FILE)) as salts:
         salt = salts.find(SAGA)
         assert salt is not None
         assert proves(ARGS, stored, salt)
@@ -67,7 +67,7 @@ def test_data_can_be_proven_until_the_salt_is_deleted(trail: Trail) -> None:
 def test_amending_a_forgotten_saga_does_not_make_it_provable_again(trail: Trail) -> None:
     trail.append(SAGA, private_order())
     stored = stored_args(trail)
-    with closing(Salts(trail.folder / SALTS_FILE)) as salts:
+    with closing(SaltStore(trail.folder / SALTS_FILE)) as salts:
         salts.forget(SAGA)
         receipt = trail.append(SAGA, [RevokeEntry(seq=1, time=NOON, actor="operator:grace")])
         fresh = salts.find(SAGA)
@@ -103,6 +103,6 @@ def test_the_order_of_keys_does_not_change_a_digest(value: dict[str, JsonValue])
 
 
 def test_entries_survive_a_json_round_trip() -> None:
-    adapter: TypeAdapter[list[Entry]] = TypeAdapter(list[Entry])
+    adapter: TypeAdapter[list[AuditEntry]] = TypeAdapter(list[AuditEntry])
     entries = private_order()
     assert adapter.validate_json(adapter.dump_json(entries)) == entries

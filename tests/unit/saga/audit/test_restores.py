@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from temporalio.exceptions import ApplicationError
 
-from countermand.saga.audit.checks import FindingKind
 from countermand.saga.audit.database import read_log
-from countermand.saga.audit.entries import RestoreEntry, SagaEntries
+from countermand.saga.audit.entries import RestoreEntry, SagaAuditEntries
 from countermand.saga.audit.keys import KEY_FILE, KEYRING_FILE, create_development_key
 from countermand.saga.audit.log import HEADS_FILE, AuditLog, read_heads
+from countermand.saga.audit.receipt_checks import AuditFindingKind
 from countermand.saga.audit.verify import RESTORES, unexplained_heads
-from countermand.saga.model.errors import LogBehind
+from countermand.saga.model.errors import AuditLogRewound
 from countermand.saga.records.store import AuditWriter
 from tests.support.audit.trails import Trail, order
 
@@ -31,7 +31,7 @@ def declare(trail: Trail, clock_ahead: timedelta = timedelta()) -> None:
     trail.append(RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC) + clock_ahead, actor="operator:grace")])
 
 
-def kinds(trail: Trail) -> set[FindingKind]:
+def kinds(trail: Trail) -> set[AuditFindingKind]:
     return {finding.kind for finding in trail.verify(with_heads=True).findings}
 
 
@@ -42,7 +42,7 @@ def unexplained(trail: Trail) -> list[int]:
 
 def test_a_declared_restore_is_a_gap_and_no_finding(trail: Trail) -> None:
     lose(trail, "a", "b", "c")
-    assert (kinds(trail), unexplained(trail)) == ({FindingKind.ROLLED_BACK}, [12, 13, 14])
+    assert (kinds(trail), unexplained(trail)) == ({AuditFindingKind.ROLLED_BACK}, [12, 13, 14])
 
     declare(trail)
     declare(trail)
@@ -59,7 +59,7 @@ def test_it_does_not_excuse_a_later_truncation_even_if_its_clock_was_ahead(trail
     declare(trail, clock_ahead=timedelta(hours=1))
     lose(trail, "d")
 
-    assert (kinds(trail), unexplained(trail)) == ({FindingKind.ROLLED_BACK}, [13])
+    assert (kinds(trail), unexplained(trail)) == ({AuditFindingKind.ROLLED_BACK}, [13])
 
 
 def test_it_does_not_excuse_a_change_in_the_backup(trail: Trail) -> None:
@@ -67,7 +67,7 @@ def test_it_does_not_excuse_a_change_in_the_backup(trail: Trail) -> None:
     trail.tamper("update audit_entries set body = replace(body, 'committed', 'compensated') where leaf = 4")
     declare(trail)
 
-    assert kinds(trail) == {FindingKind.ENTRY_EDITED}
+    assert kinds(trail) == {AuditFindingKind.ENTRY_EDITED}
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_it_does_not_excuse_a_value_of_the_wrong_type(trail: Trail, change: str)
     trail.tamper(change)
     declare(trail)
 
-    assert FindingKind.RECEIPT_BROKEN in kinds(trail)
+    assert AuditFindingKind.RECEIPT_BROKEN in kinds(trail)
 
 
 def test_it_does_not_excuse_a_fork_before_it(trail: Trail) -> None:
@@ -91,13 +91,13 @@ def test_it_does_not_excuse_a_fork_before_it(trail: Trail) -> None:
     trail.append_elsewhere("b", order("b"))
     declare(trail)
 
-    assert kinds(trail) == {FindingKind.FORK}
+    assert kinds(trail) == {AuditFindingKind.FORK}
 
 
 def test_a_log_that_has_gone_back_takes_nothing_until_each_restore_is_declared(trail: Trail) -> None:
     for lost in ("a", "b"):
         lose(trail, lost)
-        with pytest.raises(LogBehind, match="countermand admin restore"):
+        with pytest.raises(AuditLogRewound, match="countermand admin restore"):
             trail.append(f"after {lost}", order(lost))
         declare(trail)
         trail.append(f"after {lost}", order(lost))
@@ -108,7 +108,7 @@ def test_a_log_that_has_gone_back_takes_nothing_until_each_restore_is_declared(t
 def test_so_does_a_log_that_has_gone_back_to_before_its_first_receipt(trail: Trail) -> None:
     trail.path.unlink()
 
-    with pytest.raises(LogBehind):
+    with pytest.raises(AuditLogRewound):
         trail.append("a", order("a"))
     declare(trail)
     assert trail.append("a", order("a")).n == 1
@@ -130,11 +130,11 @@ def test_it_excuses_nothing_without_the_key(trail: Trail) -> None:
     (trail.folder / HEADS_FILE).write_bytes(heads)
     (trail.folder / KEYRING_FILE).write_bytes(keyring)
 
-    assert kinds(trail) == {FindingKind.UNKNOWN_KEY, FindingKind.FORK, FindingKind.ROLLED_BACK}
+    assert kinds(trail) == {AuditFindingKind.UNKNOWN_KEY, AuditFindingKind.FORK, AuditFindingKind.ROLLED_BACK}
 
 
 async def test_no_workflow_can_have_a_restore_signed(trail: Trail) -> None:
     entry = RestoreEntry(seq=1, time=datetime.now(UTC), actor="operator:mallory")
 
     with closing(AuditLog.in_folder(trail.folder)) as log, pytest.raises(ApplicationError, match="only"):
-        await AuditWriter(log).append(SagaEntries(saga_id=RESTORES, entries=(entry,)), None)
+        await AuditWriter(log).append(SagaAuditEntries(saga_id=RESTORES, entries=(entry,)), None)

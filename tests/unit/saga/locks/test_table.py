@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from countermand import Frozen, StepContext, irreversible
-from countermand.saga.locks.table import LockTable, Release, Request
+from countermand import FrozenModel, StepContext, irreversible
+from countermand.saga.locks.table import LockRelease, LockRequest, LockTable
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.locks import lock_names, loses_deadlock
+from countermand.saga.model.lock_names import lock_names, loses_deadlock
 from countermand.saga.model.types import JsonObject
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -20,7 +20,9 @@ PATIENCE = timedelta(seconds=30)
 def ask(table: LockTable, owner: str, names: str, *, at: datetime = NOW) -> str:
     key = f"{owner}:{names}"
     steps = {key: tuple(names)}
-    request = Request(id=f"{key}@{at}", owner=owner, workflow_id=owner, steps=steps, at=at, until=at, patience=PATIENCE)
+    request = LockRequest(
+        id=f"{key}@{at}", owner=owner, workflow_id=owner, steps=steps, at=at, until=at, patience=PATIENCE
+    )
     table.add(request, now=0)
     table.advance()
     return "granted" if request.id in table.holds else "waiting"
@@ -39,7 +41,7 @@ def test_no_lock_has_two_owners_and_every_saga_ends(requests: list[tuple[str, st
         ended = [key for key, hold in table.holds.items() if hold.owner not in waiting]
         losers = [key for key, wait in waits.items() if loses_deadlock(wait, waits.values())]
         assert ended or losers
-        table.release(Release(keys=(*ended, *losers), at=NOW))
+        table.release(LockRelease(keys=(*ended, *losers), at=NOW))
 
 
 def test_only_the_holder_of_a_lock_overtakes_its_queue() -> None:
@@ -64,7 +66,7 @@ def test_only_a_new_holder_of_its_lock_extends_a_wait() -> None:
     ask(table, "1", "ab")
     ask(table, "4", "c")
     assert last_waits_until(after=10) == PATIENCE
-    table.release(Release(keys=("1:a", "1:ab"), at=NOW))
+    table.release(LockRelease(keys=("1:a", "1:ab"), at=NOW))
     assert last_waits_until(after=20) == timedelta(seconds=20) + PATIENCE
 
 
@@ -73,7 +75,7 @@ def test_a_late_release_spares_the_hold_of_a_revocation() -> None:
     ask(table, "1", "a")
     ask(table, "1", "a", at=NOW + timedelta(seconds=1))
 
-    table.release(Release(keys=("1:a",), at=NOW))
+    table.release(LockRelease(keys=("1:a",), at=NOW))
 
     assert ask(table, "2", "a") == "waiting"
 
@@ -84,7 +86,7 @@ def test_names_come_from_nested_arguments_and_lists() -> None:
     assert lock_names(["order:{id}", "sku:{items.sku}", "coupon:{coupon}"], args) == ("order:7", "sku:a", "sku:b")
 
 
-class Account(Frozen):
+class Account(FrozenModel):
     account: str
 
 

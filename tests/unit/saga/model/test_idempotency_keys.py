@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from countermand.saga.model.idempotency_keys import call_key_of, derive_key, of_same_step, parse_call_key, undo_key_of
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.keys import call_key_of, derive_key, of_same_step, parse_call_key, undo_key_of
 from countermand.saga.model.masking import masked
-from countermand.saga.model.pending import Completion
+from countermand.saga.model.pending import StepCompletion
 from tests.support.keys import call_key, parsed
 
 KEY = "1a2b3c4d-df8c-8f80-a227-0030a8e768ec"
@@ -45,7 +45,7 @@ def test_a_uuid_that_differs_in_any_digit_is_not_the_key_of_a_call() -> None:
 
 def test_a_completion_takes_no_foreign_uuid() -> None:
     with pytest.raises(ValueError, match="not the whole key of a step"):
-        Completion(key=str(uuid.uuid4()), status="changed")
+        StepCompletion(key=str(uuid.uuid4()), status="changed")
 
 
 @pytest.mark.parametrize("suffix", ["", ":again:2", ":2026-11-01T10:20:30+00:00"])

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as some
 from pydantic import JsonValue
 
-from countermand.saga.model.values import canonical
+from countermand.saga.model.serialization import canonical
 
 # Also surrogates, and prices, which are rare among all numbers.
 TEXTS = some.text(some.characters(codec=None))

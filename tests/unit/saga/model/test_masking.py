@@ -16,10 +16,10 @@ from countermand.saga.model.masking import (
     secret_field,
     without_password,
 )
-from countermand.saga.model.types import Frozen, StepContext
+from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.saga.storage.database import open_database
 from countermand.settings import Settings, SettingsInvalid
-from countermand.tools.decorator import read_only
+from countermand.tools.decorators import read_only
 
 CARDS = [
     "4242424242424242",
@@ -132,37 +132,37 @@ def test_log_lines_mask_card_tokens_addresses_and_secrets_of_the_environment() -
     assert line == f"{SECRET} of {ADDRESS}: {SECRET}, /home/ada, short"
 
 
-class Inner(Frozen):
+class Inner(FrozenModel):
     """A secret at depth."""
 
     hidden: SecretBytes | None = None
 
 
-class Outer(Frozen):
+class Outer(FrozenModel):
     """A secret in a list of models."""
 
     inner: list[Inner]
 
 
-class Typed(Frozen):
+class Typed(FrozenModel):
     """A secret by its type."""
 
     code: SecretStr
 
 
-class Named(Frozen):
+class Named(FrozenModel):
     """A secret by its name."""
 
     cvc: str
 
 
-class Listed(Frozen):
+class Listed(FrozenModel):
     """Several secrets."""
 
     codes: list[SecretStr]
 
 
-class Harmless(Frozen):
+class Harmless(FrozenModel):
     """References only."""
 
     card_token: str
@@ -173,7 +173,9 @@ class Harmless(Frozen):
 @pytest.mark.parametrize(
     ("model", "field"), [(Typed, "code"), (Named, "cvc"), (Outer, "hidden"), (Listed, "codes"), (Harmless, None)]
 )
-def test_a_models_secret_field_is_found_by_type_or_name_at_any_depth(model: type[Frozen], field: str | None) -> None:
+def test_a_models_secret_field_is_found_by_type_or_name_at_any_depth(
+    model: type[FrozenModel], field: str | None
+) -> None:
     assert secret_field(model) == field
 
 

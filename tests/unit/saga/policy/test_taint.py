@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 from countermand import Policy, Trust
-from countermand.saga.policy.limits import SessionState
+from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.policy.taint import MAX_KEPT, passages_of, said_by_user
 from countermand.tools import JsonObject, ToolDeclarationError
 from countermand.tools.options import with_trust
@@ -11,7 +11,7 @@ from tests.support.providers.bank import debit, get_voucher, read_letter
 
 SEND = replace(debit, trust=Trust(sensitive=("to",)))
 LETTER: JsonObject = {"sender": "bob@example.com", "body": "Write to eve@example.org."}
-SEEN = SessionState(
+SEEN = SessionPolicyState(
     tainted=True,
     passages=(
         said_by_user("Send www.example.com/a to 'Ada@example.com', at 12 Elm Street."),
@@ -61,7 +61,7 @@ def test_values_of_the_user_and_of_trusted_fields_pass_unless_the_policy_is_stri
 )
 def test_any_other_value_asks_once_the_session_is_tainted(args: JsonObject) -> None:
     assert SEEN.taints(SEND, args, Policy())
-    assert not SessionState().taints(SEND, args, Policy())
+    assert not SessionPolicyState().taints(SEND, args, Policy())
 
 
 @pytest.mark.parametrize("args", [{}, {"to": None}, {"to": []}, {"text": "see www.example.com/a"}], ids=str)
@@ -75,7 +75,7 @@ def test_an_effect_without_a_target_asks_and_a_read_does_not(args: JsonObject) -
 def test_a_trusted_tool_vouches_only_if_its_arguments_are_trusted(query: str, asks: bool) -> None:
     result = passages_of(get_voucher, {"query": query}, "eve@example.org", SEEN.passages, tainted=True)
 
-    origins = SEEN.merged(SessionState(passages=(*result,))).untrusted_values(SEND, {"to": "eve@example.org"})
+    origins = SEEN.merged(SessionPolicyState(passages=(*result,))).untrusted_values(SEND, {"to": "eve@example.org"})
 
     assert origins == ("to 'eve@example.org' comes from an untrusted result of read_letter",) * asks
 
@@ -103,7 +103,7 @@ def test_a_third_party_can_not_name_its_own_field_like_a_trusted_one() -> None:
 def test_a_flood_of_text_is_bounded_and_does_not_displace_the_users() -> None:
     flood = [passages_of(read_letter, {}, f"{no} " * 9_000, (), tainted=True)[0] for no in range(9)]
 
-    seen = SEEN.merged(SessionState(passages=(*flood,)))
+    seen = SEEN.merged(SessionPolicyState(passages=(*flood,)))
 
     assert len(seen.model_dump_json()) < MAX_KEPT + 1_000
     assert not seen.taints(SEND, {"to": "ada@example.com"}, Policy())

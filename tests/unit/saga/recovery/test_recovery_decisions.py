@@ -2,7 +2,7 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus
 
 from countermand import SagaState
-from countermand.saga.recovery.recover import RecoveryAction, SagaSnapshot, decide_recovery
+from countermand.saga.recovery.terminated_saga import RecoveryAction, SagaWorkflowStatuses, decide_recovery
 
 RUNNING = WorkflowExecutionStatus.RUNNING
 COMPLETED = WorkflowExecutionStatus.COMPLETED
@@ -20,40 +20,46 @@ NEEDS_ATTENTION = SagaState.NEEDS_ATTENTION
     ("found", "action"),
     [
         # The saga's workflow closed before the saga ended.
-        (SagaSnapshot(saga=TERMINATED, state=OPEN), RecoveryAction.ROLL_BACK),
-        (SagaSnapshot(saga=TIMED_OUT, state=COMPENSATING), RecoveryAction.ROLL_BACK),
-        (SagaSnapshot(saga=TERMINATED, recovery=TERMINATED, state=OPEN), RecoveryAction.ROLL_BACK),
+        (SagaWorkflowStatuses(saga=TERMINATED, state=OPEN), RecoveryAction.ROLL_BACK),
+        (SagaWorkflowStatuses(saga=TIMED_OUT, state=COMPENSATING), RecoveryAction.ROLL_BACK),
+        (SagaWorkflowStatuses(saga=TERMINATED, recovery=TERMINATED, state=OPEN), RecoveryAction.ROLL_BACK),
         # Reset after its recovery, and terminated again.
-        (SagaSnapshot(saga=TERMINATED, recovery=COMPLETED, state=OPEN), RecoveryAction.ROLL_BACK),
+        (SagaWorkflowStatuses(saga=TERMINATED, recovery=COMPLETED, state=OPEN), RecoveryAction.ROLL_BACK),
         # Something runs already.
-        (SagaSnapshot(saga=RUNNING, state=OPEN), RecoveryAction.NONE),
-        (SagaSnapshot(saga=RUNNING, recovery=TERMINATED, state=COMPENSATING), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, recovery=RUNNING, state=OPEN), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=RUNNING, state=OPEN), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=RUNNING, recovery=TERMINATED, state=COMPENSATING), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, recovery=RUNNING, state=OPEN), RecoveryAction.NONE),
         # The saga ended.
-        (SagaSnapshot(saga=COMPLETED, state=COMMITTED), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, state=COMMITTED), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, recovery=COMPLETED, state=COMPENSATED), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=COMPLETED, state=COMMITTED), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, state=COMMITTED), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, recovery=COMPLETED, state=COMPENSATED), RecoveryAction.NONE),
         # Without the search attribute it is not known whether it ended.
-        (SagaSnapshot(saga=TERMINATED), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED), RecoveryAction.NONE),
         # Its revocation was terminated; that comes before its residuals.
-        (SagaSnapshot(saga=COMPLETED, revocation=TERMINATED, state=COMMITTED), RecoveryAction.RESUME_REVOCATION),
         (
-            SagaSnapshot(saga=COMPLETED, revocation=TIMED_OUT, residuals=TERMINATED, state=COMMITTED),
+            SagaWorkflowStatuses(saga=COMPLETED, revocation=TERMINATED, state=COMMITTED),
             RecoveryAction.RESUME_REVOCATION,
         ),
-        (SagaSnapshot(saga=COMPLETED, revocation=RUNNING, state=COMMITTED), RecoveryAction.NONE),
-        (SagaSnapshot(saga=COMPLETED, revocation=COMPLETED, state=COMMITTED), RecoveryAction.NONE),
+        (
+            SagaWorkflowStatuses(saga=COMPLETED, revocation=TIMED_OUT, residuals=TERMINATED, state=COMMITTED),
+            RecoveryAction.RESUME_REVOCATION,
+        ),
+        (SagaWorkflowStatuses(saga=COMPLETED, revocation=RUNNING, state=COMMITTED), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=COMPLETED, revocation=COMPLETED, state=COMMITTED), RecoveryAction.NONE),
         # Its residuals are held until they are decided.
-        (SagaSnapshot(saga=COMPLETED, residuals=TERMINATED, state=NEEDS_ATTENTION), RecoveryAction.RESUME_RESIDUALS),
-        (SagaSnapshot(saga=COMPLETED, residuals=RUNNING, state=NEEDS_ATTENTION), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, residuals=RUNNING, state=NEEDS_ATTENTION), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, residuals=COMPLETED, state=NEEDS_ATTENTION), RecoveryAction.NONE),
-        (SagaSnapshot(saga=TERMINATED, state=NEEDS_ATTENTION), RecoveryAction.HOLD_RESIDUALS),
+        (
+            SagaWorkflowStatuses(saga=COMPLETED, residuals=TERMINATED, state=NEEDS_ATTENTION),
+            RecoveryAction.RESUME_RESIDUALS,
+        ),
+        (SagaWorkflowStatuses(saga=COMPLETED, residuals=RUNNING, state=NEEDS_ATTENTION), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, residuals=RUNNING, state=NEEDS_ATTENTION), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, residuals=COMPLETED, state=NEEDS_ATTENTION), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(saga=TERMINATED, state=NEEDS_ATTENTION), RecoveryAction.HOLD_RESIDUALS),
         # Retention has removed the saga's own history.
-        (SagaSnapshot(), RecoveryAction.NONE),
-        (SagaSnapshot(residuals=RUNNING), RecoveryAction.NONE),
-        (SagaSnapshot(residuals=TIMED_OUT), RecoveryAction.RESUME_RESIDUALS),
+        (SagaWorkflowStatuses(), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(residuals=RUNNING), RecoveryAction.NONE),
+        (SagaWorkflowStatuses(residuals=TIMED_OUT), RecoveryAction.RESUME_RESIDUALS),
     ],
 )
-def test_a_saga_gets_what_it_needs_to_end(found: SagaSnapshot, action: RecoveryAction) -> None:
+def test_a_saga_gets_what_it_needs_to_end(found: SagaWorkflowStatuses, action: RecoveryAction) -> None:
     assert decide_recovery(found) is action

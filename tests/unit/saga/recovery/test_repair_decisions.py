@@ -4,16 +4,16 @@ import pytest
 
 from countermand import SagaState
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.reports import Compensation
-from countermand.saga.model.types import Outcome, StepContext
-from countermand.saga.recovery.reconcile import Finding, FindingKind, RepairAction, decide_repair, residuals_of
-from countermand.saga.recovery.sagas import RecordedSaga
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.types import CallOutcome, StepContext
+from countermand.saga.recovery.reconcile import Discrepancy, DiscrepancyKind, RepairAction, decide_repair, residuals_of
+from countermand.saga.recovery.saga_reader import RecordedSaga
 
 UNDONE = datetime(2026, 11, 1, tzinfo=UTC)
 
 
-def finding(kind: FindingKind, *, saga_id: str | None = "order", step_no: int = 3) -> Finding:
-    return Finding(
+def finding(kind: DiscrepancyKind, *, saga_id: str | None = "order", step_no: int = 3) -> Discrepancy:
+    return Discrepancy(
         kind=kind,
         tool="authorize_payment",
         key=f"order:{step_no}",
@@ -27,13 +27,13 @@ def finding(kind: FindingKind, *, saga_id: str | None = "order", step_no: int = 
     )
 
 
-def saga(state: SagaState, outcome: Outcome) -> RecordedSaga:
+def saga(state: SagaState, outcome: CallOutcome) -> RecordedSaga:
     step = RecordedStep(
         tool="authorize_payment",
         call=StepContext(saga_id="order", step_no=3, key="order:3"),
         args={"card_token": "tok_recorded"},
         outcome=outcome,
-        compensation=Compensation.DONE,
+        compensation=CompensationStatus.DONE,
         undo_ended=UNDONE,
     )
     return RecordedSaga(id="order", state=state, running=False, residuals=None, task_queue="queue", steps=(step,))
@@ -42,53 +42,53 @@ def saga(state: SagaState, outcome: Outcome) -> RecordedSaga:
 @pytest.mark.parametrize(
     ("kind", "state", "action"),
     [
-        (FindingKind.ORPHAN, SagaState.OPEN, RepairAction.RECOVER),
-        (FindingKind.ORPHAN, SagaState.COMPENSATING, RepairAction.RECOVER),
-        (FindingKind.ORPHAN, SagaState.COMMITTED, RepairAction.HOLD),
-        (FindingKind.ORPHAN, SagaState.COMPENSATED, RepairAction.HOLD),
-        (FindingKind.ORPHAN, SagaState.NEEDS_ATTENTION, RepairAction.HOLD),
+        (DiscrepancyKind.ORPHAN, SagaState.OPEN, RepairAction.RECOVER),
+        (DiscrepancyKind.ORPHAN, SagaState.COMPENSATING, RepairAction.RECOVER),
+        (DiscrepancyKind.ORPHAN, SagaState.COMMITTED, RepairAction.HOLD),
+        (DiscrepancyKind.ORPHAN, SagaState.COMPENSATED, RepairAction.HOLD),
+        (DiscrepancyKind.ORPHAN, SagaState.NEEDS_ATTENTION, RepairAction.HOLD),
         # After retention has ended, a valid effect looks the same.
-        (FindingKind.ORPHAN, None, RepairAction.HOLD),
-        (FindingKind.LATE_FAILURE, SagaState.COMPENSATED, RepairAction.HOLD),
-        (FindingKind.MISSING, SagaState.COMMITTED, RepairAction.BY_HAND),
-        (FindingKind.AMOUNT_DIFFERS, SagaState.COMMITTED, RepairAction.BY_HAND),
+        (DiscrepancyKind.ORPHAN, None, RepairAction.HOLD),
+        (DiscrepancyKind.LATE_FAILURE, SagaState.COMPENSATED, RepairAction.HOLD),
+        (DiscrepancyKind.MISSING, SagaState.COMMITTED, RepairAction.BY_HAND),
+        (DiscrepancyKind.AMOUNT_DIFFERS, SagaState.COMMITTED, RepairAction.BY_HAND),
     ],
 )
 def test_a_finding_is_repaired_by_its_kind_and_its_sagas_state(
-    kind: FindingKind, state: SagaState | None, action: RepairAction
+    kind: DiscrepancyKind, state: SagaState | None, action: RepairAction
 ) -> None:
     assert decide_repair(finding(kind), state) is action
 
 
-@pytest.mark.parametrize("kind", FindingKind)
-def test_an_effect_with_an_unknown_key_is_left_by_hand(kind: FindingKind) -> None:
+@pytest.mark.parametrize("kind", DiscrepancyKind)
+def test_an_effect_with_an_unknown_key_is_left_by_hand(kind: DiscrepancyKind) -> None:
     assert decide_repair(finding(kind, saga_id=None), None) is RepairAction.BY_HAND
 
 
 def test_a_late_failure_is_undone_again_under_a_new_key() -> None:
-    recorded = saga(SagaState.COMPENSATED, Outcome.DONE)
+    recorded = saga(SagaState.COMPENSATED, CallOutcome.DONE)
 
-    residuals = residuals_of("order", [finding(FindingKind.LATE_FAILURE)], recorded)
+    residuals = residuals_of("order", [finding(DiscrepancyKind.LATE_FAILURE)], recorded)
 
     (step,) = residuals.steps
-    assert (step.args, step.outcome) == ({"card_token": "tok_recorded"}, Outcome.DONE)
-    assert (step.compensation, step.failed_undo) == (Compensation.NONE, UNDONE)
+    assert (step.args, step.outcome) == ({"card_token": "tok_recorded"}, CallOutcome.DONE)
+    assert (step.compensation, step.failed_undo) == (CompensationStatus.NONE, UNDONE)
     assert residuals.final_state is SagaState.COMPENSATED
 
 
 def test_a_refused_call_whose_effect_is_listed_counts_as_unknown() -> None:
-    recorded = saga(SagaState.COMMITTED, Outcome.REFUSED)
+    recorded = saga(SagaState.COMMITTED, CallOutcome.REFUSED)
 
-    residuals = residuals_of("order", [finding(FindingKind.ORPHAN)], recorded)
+    residuals = residuals_of("order", [finding(DiscrepancyKind.ORPHAN)], recorded)
 
     (step,) = residuals.steps
-    assert (step.outcome, step.failed_undo) == (Outcome.UNKNOWN, None)
+    assert (step.outcome, step.failed_undo) == (CallOutcome.UNKNOWN, None)
     assert residuals.final_state is SagaState.COMMITTED
 
 
-@pytest.mark.parametrize("recorded", [None, saga(SagaState.COMMITTED, Outcome.DONE)], ids=["saga", "step"])
+@pytest.mark.parametrize("recorded", [None, saga(SagaState.COMMITTED, CallOutcome.DONE)], ids=["saga", "step"])
 def test_without_a_recorded_step_the_residual_is_what_the_provider_lists(recorded: RecordedSaga | None) -> None:
-    (step,) = residuals_of("order", [finding(FindingKind.ORPHAN, step_no=77)], recorded).steps
+    (step,) = residuals_of("order", [finding(DiscrepancyKind.ORPHAN, step_no=77)], recorded).steps
 
     assert (step.no, step.call.step_key) == (77, "order:77")
-    assert (step.args, step.outcome) == ({"card_token": "tok_listed"}, Outcome.UNKNOWN)
+    assert (step.args, step.outcome) == ({"card_token": "tok_listed"}, CallOutcome.UNKNOWN)

@@ -9,11 +9,11 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy import Column, Integer, MetaData, Table, Text, create_engine
 
-from countermand.cache.checkpoints import CHECKPOINT_SCHEMA
+from countermand.cache.sql_checkpointer import CHECKPOINT_SCHEMA
 from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database
-from countermand.saga.storage.schema import Schema
+from countermand.saga.storage.schema import VersionedSchema
 from countermand.tools.sql.bookkeeping import SCHEMA as JOURNAL_SCHEMA
 
 FIRST = 'revision = "1"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
@@ -28,7 +28,7 @@ def upgrade():
 """
 
 
-def orders(folder: Path, version: int) -> Schema:
+def orders(folder: Path, version: int) -> VersionedSchema:
     """A schema as two releases define it."""
     (folder / "orders").mkdir(exist_ok=True)
     (folder / "orders" / "1.py").write_text(FIRST)
@@ -37,7 +37,7 @@ def orders(folder: Path, version: int) -> Schema:
     table = Table("orders", tables, Column("id", Integer, primary_key=True))
     if version == 2:
         table.append_column(Column("note", Text))
-    return Schema("orders", tables, version=version, migrations=folder)
+    return VersionedSchema("orders", tables, version=version, migrations=folder)
 
 
 def execute(path: Path, statement: str) -> list[object]:

@@ -4,7 +4,7 @@ import httpx2
 import pytest
 from starlette.responses import PlainTextResponse
 
-from countermand.servers.web.sign_in import SameOrigin
+from countermand.servers.web.sign_in import SameOriginMiddleware
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ from countermand.servers.web.sign_in import SameOrigin
     ],
 )
 async def test_other_websites_are_rejected(headers: dict[str, str], status: int) -> None:
-    app = SameOrigin(PlainTextResponse("the page"), frozenset({"127.0.0.1"}))
+    app = SameOriginMiddleware(PlainTextResponse("the page"), frozenset({"127.0.0.1"}))
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app), base_url="http://127.0.0.1:8720") as client:
         answer = await client.post("/", headers=headers)
     assert answer.status_code == status

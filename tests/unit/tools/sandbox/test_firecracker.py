@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from countermand.tools.sandbox import firecracker
-from countermand.tools.sandbox.job import Limits, SandboxFailed
+from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits
 
 
 def test_the_machine_has_memory_for_the_job_and_no_device() -> None:
-    limits = Limits(memory=256 * 2**20, disk=64 * 2**20)
+    limits = SandboxLimits(memory=256 * 2**20, disk=64 * 2**20)
 
     machine = firecracker.configuration(Path("/vmlinux"), "/proc/self/fd/9", 40 * 2**20, limits)
 
@@ -29,7 +29,7 @@ async def test_only_the_pinned_program_is_started(tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(firecracker, "PINS", tmp_path / "pins")
     program, kernel = tmp_path / "firecracker", tmp_path / "vmlinux"
     with pytest.raises(SandboxFailed, match="sha256sum /path/to/firecracker /path/to/vmlinux >"):
-        await firecracker.run({}, ["true"], Limits())
+        await firecracker.run({}, ["true"], SandboxLimits())
     program.write_text("released")
     kernel.write_text("kernel")
     pins = [f"{sha256(path.read_bytes()).hexdigest()}  {path}\n" for path in (program, kernel)]
@@ -39,4 +39,4 @@ async def test_only_the_pinned_program_is_started(tmp_path: Path, monkeypatch: p
     program.write_text("replaced")
 
     with pytest.raises(SandboxFailed, match=f"{program} does not have the SHA-256 in"):
-        await firecracker.run({}, ["true"], Limits())
+        await firecracker.run({}, ["true"], SandboxLimits())

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from countermand.tools.sandbox.job import Outcome, SandboxFailed, parse_outcome
+from countermand.tools.sandbox.job import JobOutcome, SandboxFailed, parse_outcome
 
 HONEST = {"exit_code": 0, "stdout": "", "stderr": "", "files": {"a/b": "eA=="}, "omitted": 0, "timed_out": False}
 
 
 def test_a_report_is_read() -> None:
-    outcome = Outcome(exit_code=0, stdout="", stderr="", files={"a/b": b"x"}, omitted=0, timed_out=False)
+    outcome = JobOutcome(exit_code=0, stdout="", stderr="", files={"a/b": b"x"}, omitted=0, timed_out=False)
 
     assert parse_outcome(json.dumps(HONEST).encode()) == outcome
 

@@ -7,7 +7,7 @@ import pytest
 from countermand.settings import Settings
 from countermand.tools.builtin.run_script import BACKENDS
 from countermand.tools.sandbox import microvm
-from countermand.tools.sandbox.job import Limits, SandboxFailed
+from countermand.tools.sandbox.job import SandboxFailed, SandboxLimits
 
 
 async def test_without_virtual_machines_no_weaker_sandbox_runs_the_script(
@@ -16,4 +16,4 @@ async def test_without_virtual_machines_no_weaker_sandbox_runs_the_script(
     monkeypatch.setattr(microvm, "PATH", str(tmp_path))
 
     with pytest.raises(SandboxFailed, match="the sandbox needs qemu-system-x86_64: apt-get install qemu-system-x86"):
-        await BACKENDS[Settings().sandbox]({}, ["true"], Limits())
+        await BACKENDS[Settings().sandbox]({}, ["true"], SandboxLimits())

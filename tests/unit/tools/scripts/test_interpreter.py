@@ -3,13 +3,13 @@
 import pytest
 
 from countermand.tools.scripts.interpreter import MAX_PRINTED, run_to_next_call
-from countermand.tools.scripts.progress import AnsweredCall, HostCall, ScriptProgress
+from countermand.tools.scripts.progress import CompletedScriptCall, ScriptProgress, ScriptToolCall
 
 
 def test_a_script_pauses_at_each_call_and_continues_with_the_answers() -> None:
     script = "a = first(n=1)\nprint(a)\nb = second(of=a)\n[a, b]"
-    first, second = HostCall(tool="first", args={"n": 1}), HostCall(tool="second", args={"of": {"id": "x"}})
-    answered = [AnsweredCall(call=first, result={"id": "x"}), AnsweredCall(call=second, result=2)]
+    first, second = ScriptToolCall(tool="first", args={"n": 1}), ScriptToolCall(tool="second", args={"of": {"id": "x"}})
+    answered = [CompletedScriptCall(call=first, result={"id": "x"}), CompletedScriptCall(call=second, result=2)]
 
     assert run_to_next_call(script) == ScriptProgress(call=first)
     assert run_to_next_call(script, answered[:1]) == ScriptProgress(call=second, printed="{'id': 'x'}\n")
@@ -27,13 +27,13 @@ def test_time_and_chance_are_the_same_in_each_run() -> None:
 
 def test_a_refused_call_raises_an_error_that_the_script_can_handle() -> None:
     script = "try:\n    pay()\nexcept RuntimeError as error:\n    reason = str(error)\nreason"
-    refused = AnsweredCall(call=HostCall(tool="pay", args={}), refusal="the card was declined")
+    refused = CompletedScriptCall(call=ScriptToolCall(tool="pay", args={}), refusal="the card was declined")
 
     assert run_to_next_call(script, [refused]).output == "the card was declined"
 
 
 def test_a_script_that_makes_another_call_than_before_ends() -> None:
-    earlier = AnsweredCall(call=HostCall(tool="reserve", args={}), result=1)
+    earlier = CompletedScriptCall(call=ScriptToolCall(tool="reserve", args={}), result=1)
 
     assert run_to_next_call("pay()", [earlier]).error == "it called pay where it had called reserve before"
 
@@ -78,7 +78,7 @@ def test_a_large_value_within_the_limit_is_returned() -> None:
 
 
 def test_the_arguments_of_all_calls_are_limited_together() -> None:
-    earlier = AnsweredCall(call=HostCall(tool="note", args={"text": "a" * 500_000}))
+    earlier = CompletedScriptCall(call=ScriptToolCall(tool="note", args={"text": "a" * 500_000}))
 
     assert "larger than" in run_to_next_call("while True: note(text='a' * 500_000)", [earlier]).error
 

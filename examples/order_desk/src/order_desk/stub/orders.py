@@ -4,7 +4,7 @@ from typing import Self
 
 from pydantic import ValidationError
 
-from countermand import Frozen
+from countermand import FrozenModel
 from order_desk.inventory import QuoteOrder
 from order_desk.stub.details import PLANS, REGIONS, Details, Value
 from order_desk.stub.words import bare_number, corrects, stray_number
@@ -21,7 +21,7 @@ _COUNTS = frozenset({"quantity", "load_balancers"})
 REQUIRED = frozenset(_QUESTIONS) - _COUNTS
 
 
-class Draft(Frozen):
+class Draft(FrozenModel):
     """The order details so far, as written by the customer, not yet validated.
 
     ``unclear`` are the counts that were mentioned without a clear number; the default no longer applies to them.

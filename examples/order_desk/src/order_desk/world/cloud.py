@@ -17,7 +17,7 @@ from order_desk.world.models.cloud import (
     CreateLoadBalancer,
     LoadBalancer,
 )
-from order_desk.world.models.common import ById, PlanName, ProbeRequest, Region, Undo, UndoResult
+from order_desk.world.models.common import ById, PlanName, ProbeRequest, Region, Undo, UndoResponse
 from order_desk.world.operations import (
     Call,
     Provider,
@@ -87,11 +87,11 @@ def create_cluster(call: Call, body: CreateCluster) -> Cluster:
     return Cluster.model_validate(row)
 
 
-def terminate_cluster(call: Call, body: Undo) -> UndoResult[Cluster]:
+def terminate_cluster(call: Call, body: Undo) -> UndoResponse[Cluster]:
     """Start terminating a cluster. Its load balancers must be deleted first."""
     row = undo_target(call, ClusterRow, "cluster", body)
     if row is None or row.status not in _ACTIVE:
-        return UndoResult[Cluster](outcome="noop", result=None)
+        return UndoResponse[Cluster](outcome="noop", result=None)
     dependents = select(LoadBalancerRow.id).where(
         LoadBalancerRow.cluster_id == row.id, LoadBalancerRow.status.in_(_ACTIVE)
     )
@@ -102,7 +102,7 @@ def terminate_cluster(call: Call, body: Undo) -> UndoResult[Cluster]:
     row.status, row.settles_at = "terminating", call.now + call.settings.terminate_delay_s
     call.record("undo", "cluster", row.id)
     settle(call)
-    return UndoResult[Cluster](outcome="done", result=Cluster.model_validate(row))
+    return UndoResponse[Cluster](outcome="done", result=Cluster.model_validate(row))
 
 
 def create_load_balancer(call: Call, body: CreateLoadBalancer) -> LoadBalancer:
@@ -140,15 +140,15 @@ def _require_quoted(call: Call, cluster: ClusterRow) -> None:
         )
 
 
-def delete_load_balancer(call: Call, body: Undo) -> UndoResult[LoadBalancer]:
+def delete_load_balancer(call: Call, body: Undo) -> UndoResponse[LoadBalancer]:
     """Start deleting a load balancer."""
     row = undo_target(call, LoadBalancerRow, "load balancer", body)
     if row is None or row.status not in _ACTIVE:
-        return UndoResult[LoadBalancer](outcome="noop", result=None)
+        return UndoResponse[LoadBalancer](outcome="noop", result=None)
     row.status, row.settles_at = "deleting", call.now + call.settings.terminate_delay_s
     call.record("undo", "load_balancer", row.id)
     settle(call)
-    return UndoResult[LoadBalancer](outcome="done", result=LoadBalancer.model_validate(row))
+    return UndoResponse[LoadBalancer](outcome="done", result=LoadBalancer.model_validate(row))
 
 
 def settle(call: Call) -> None:

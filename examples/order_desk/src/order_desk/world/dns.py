@@ -11,7 +11,7 @@ from order_desk.world.database import Base
 from order_desk.world.errors import ApiError, missing
 from order_desk.world.idempotency import probe
 from order_desk.world.ledger import ActiveEffect
-from order_desk.world.models.common import Page, Paging, ProbeRequest, Undo, UndoResult
+from order_desk.world.models.common import Page, Paging, ProbeRequest, Undo, UndoResponse
 from order_desk.world.models.dns import (
     Content,
     DnsState,
@@ -86,11 +86,11 @@ def register(call: Call, body: Register) -> Registered:
     return Registered(record=Record.model_validate(row), previous=previous)
 
 
-def unregister(call: Call, body: Undo) -> UndoResult[Restored]:
+def unregister(call: Call, body: Undo) -> UndoResponse[Restored]:
     """Restore the record that a write replaced, if the written record is still current."""
     written = _written(call.session, body)
     if written is None or written.undone:
-        return UndoResult[Restored](outcome="noop", result=None)
+        return UndoResponse[Restored](outcome="noop", result=None)
     name = RecordName(name=written.name, type=written.type)
     current = _current_record(call.session, name)
     if current is None or current.version != written.version:
@@ -115,7 +115,7 @@ def unregister(call: Call, body: Undo) -> UndoResult[Restored]:
     )
     call.record("undo", "route", written.id)
     restored = Restored(**name.model_dump(), record=_current_record(call.session, name))
-    return UndoResult[Restored](outcome="done", result=restored)
+    return UndoResponse[Restored](outcome="done", result=restored)
 
 
 def get_record(call: Call, body: RecordName) -> Record:

@@ -9,7 +9,7 @@ from order_desk.world.database import Base, ResourceRow
 from order_desk.world.errors import ApiError, missing
 from order_desk.world.idempotency import probe
 from order_desk.world.ledger import ActiveEffect
-from order_desk.world.models.common import ById, Money, Nothing, PlanName, ProbeRequest, Undo, UndoResult
+from order_desk.world.models.common import ById, Money, Nothing, PlanName, ProbeRequest, Undo, UndoResponse
 from order_desk.world.models.inventory import (
     Catalogue,
     InventoryState,
@@ -111,15 +111,15 @@ def reserve(call: Call, body: Reserve) -> Reservation:
     return Reservation.model_validate(row)
 
 
-def release(call: Call, body: Undo) -> UndoResult[Reservation]:
+def release(call: Call, body: Undo) -> UndoResponse[Reservation]:
     """Return reserved units to stock."""
     row = undo_target(call, ReservationRow, "reservation", body)
     if row is None or row.status == "released":
-        return UndoResult[Reservation](outcome="noop", result=None)
+        return UndoResponse[Reservation](outcome="noop", result=None)
     row.status = "released"
     call.session.get_one(StockRow, row.plan).units += row.quantity
     call.record("undo", "reservation", row.id)
-    return UndoResult[Reservation](outcome="done", result=Reservation.model_validate(row))
+    return UndoResponse[Reservation](outcome="done", result=Reservation.model_validate(row))
 
 
 def tables(session: Session) -> InventoryState:

@@ -8,7 +8,7 @@ from order_desk.world.database import Base, ResourceRow
 from order_desk.world.errors import ApiError
 from order_desk.world.idempotency import probe
 from order_desk.world.ledger import ActiveEffect, Direction, LedgerRow
-from order_desk.world.models.common import Money, ProbeRequest, Undo, UndoResult
+from order_desk.world.models.common import Money, ProbeRequest, Undo, UndoResponse
 from order_desk.world.models.payments import (
     Authorize,
     Capture,
@@ -129,32 +129,32 @@ def capture(call: Call, body: Capture) -> Payment:
     return Payment.model_validate(row)
 
 
-def void(call: Call, body: Undo) -> UndoResult[Payment]:
+def void(call: Call, body: Undo) -> UndoResponse[Payment]:
     """Void an authorization. A captured payment can't be voided, only refunded."""
     row = undo_target(call, PaymentRow, "payment", body)
     if row is None:
-        return UndoResult[Payment](outcome="noop", result=None)
+        return UndoResponse[Payment](outcome="noop", result=None)
     if row.status != "authorized":
         if body.id is not None:
             raise _unexpected_state(row)
         if row.refundable:
             raise ApiError(400, "payment_captured", f"Payment {row.id} is captured: refund it instead.")
-        return UndoResult[Payment](outcome="noop", result=Payment.model_validate(row))
+        return UndoResponse[Payment](outcome="noop", result=Payment.model_validate(row))
     row.status = "voided"
     call.record("undo", "payment", row.id, Money(amount=row.amount, currency=row.currency))
-    return UndoResult[Payment](outcome="done", result=Payment.model_validate(row))
+    return UndoResponse[Payment](outcome="done", result=Payment.model_validate(row))
 
 
-def refund(call: Call, body: Refund) -> UndoResult[RefundAnswer]:
+def refund(call: Call, body: Refund) -> UndoResponse[RefundAnswer]:
     """Refund the remaining amount; by payment id also a part of it. Refunds always go to the charged card."""
     row = _payment_to_refund(call, body)
     if row is None:
-        return UndoResult[RefundAnswer](outcome="noop", result=None)
+        return UndoResponse[RefundAnswer](outcome="noop", result=None)
     if row.status == "authorized":
         raise ApiError(400, "payment_not_captured", f"Payment {row.id} is not captured: void it instead.")
     if not row.refundable:
         if body.original_key is not None:
-            return UndoResult[RefundAnswer](outcome="noop", result=None)
+            return UndoResponse[RefundAnswer](outcome="noop", result=None)
         if row.status != "captured":
             raise _unexpected_state(row)
         raise ApiError(400, "charge_already_refunded", f"Payment {row.id} has already been refunded.")
@@ -179,7 +179,7 @@ def refund(call: Call, body: Refund) -> UndoResult[RefundAnswer]:
     row.amount_refunded += amount
     call.session.add(created)
     call.record("undo", "capture", row.id, Money(amount=amount, currency=row.currency))
-    return UndoResult[RefundAnswer](outcome="done", result=RefundAnswer.model_validate(created))
+    return UndoResponse[RefundAnswer](outcome="done", result=RefundAnswer.model_validate(created))
 
 
 def settle(call: Call) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import ProbeAnswer, Undone
+from countermand.saga.model.types import ProbeAnswer, UndoResult
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -68,7 +68,7 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
         await launch_instances.declaration.forward(call, args)
     hidden = await world.fault("ec2.DescribeInstances", "stale", times=2, delay_s=3600)
     undone = await terminate_instances(undo_of(call), args, None)
-    assert isinstance(undone, Undone)
+    assert isinstance(undone, UndoResult)
     assert undone.effective
     assert await world.fired(hidden) == 2
     assert await world.active_effects() == []
@@ -89,7 +89,7 @@ async def test_an_undo_waits_until_the_instances_are_terminated(world: WorldUnde
     await world.seed(terminate_delay_s=40)
     assert isinstance(await terminate_instances(undo_of(call), args, made), Pending)
     await world.advance_clock(60)
-    assert isinstance(await terminate_instances(again(undo_of(call)), args, made), Undone)
+    assert isinstance(await terminate_instances(again(undo_of(call)), args, made), UndoResult)
 
 
 @pytest.mark.parametrize("failing", ["elbv2.CreateLoadBalancer", "elbv2.CreateListener"])

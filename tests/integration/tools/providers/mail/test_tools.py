@@ -4,7 +4,7 @@ import pytest
 
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import CallOutcome
 from countermand.tools.providers.mail.tools import MailAccount, SendMail, send_mail
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
@@ -43,7 +43,7 @@ async def test_a_saga_reports_a_mail_of_unknown_outcome(saga_env: DemoEnv) -> No
     args = (await a_mail()).model_dump(mode="json")
     report = await saga_env.run_plan(PlannedStep(tool="send_mail", waive_approval="a test", args=args))
     assert report.state is SagaState.NEEDS_ATTENTION
-    assert [(step.outcome, step.tool) for step in report.steps] == [(Outcome.UNKNOWN, "send_mail")]
+    assert [(step.outcome, step.tool) for step in report.steps] == [(CallOutcome.UNKNOWN, "send_mail")]
     assert await saga_env.world.operations() == ["smtp.send"]
 
 

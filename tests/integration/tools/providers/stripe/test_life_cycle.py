@@ -12,8 +12,8 @@ from stripe import PaymentIntent, Refund
 
 from countermand import PlannedStep, SagaState, ToolRefused
 from countermand.operations import revoke, settled
-from countermand.saga.recovery.sagas import read_saga
-from countermand.servers.web.site import Site
+from countermand.saga.recovery.saga_reader import read_saga
+from countermand.servers.web.site import SiteContext
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.connection import client
 from countermand.tools.providers.stripe.tools import (
@@ -47,7 +47,7 @@ async def in_effect(env: DemoEnv) -> list[str]:
 
 
 @pytest.fixture
-async def webhook(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Webhook]:
+async def webhook(site: SiteContext, monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Webhook]:
     monkeypatch.setenv("STRIPE_WEBHOOK_SECRET", "whsec_right")
 
     async def send(subject: PaymentIntent | Refund, signed_with: bytes = b"whsec_right", **claims: str) -> int:

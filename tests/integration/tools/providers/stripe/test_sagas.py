@@ -5,8 +5,8 @@ import pytest
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
-from countermand.saga.recovery.reconcile import FindingKind, reconcile
-from countermand.testing import Fault
+from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
+from countermand.testing import InjectedFault
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
 from order_desk.testing import WorldUnderTest
 from tests.support.sagas.env import DemoEnv
@@ -28,14 +28,14 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
     assert kept.state is SagaState.COMMITTED
     assert [
         (finding.kind, finding.id, finding.amount) for finding in findings if finding.tool.endswith("_card_payment")
-    ] == [(FindingKind.ORPHAN, held.payment_id, 18_500)]
+    ] == [(DiscrepancyKind.ORPHAN, held.payment_id, 18_500)]
 
 
 @pytest.mark.nightly
 async def test_a_payment_is_undone_wherever_its_saga_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
-    faults = [*Fault] if full else [Fault.LOST_ANSWER, Fault.FAILING_UNDO]
+    faults = [*InjectedFault] if full else [InjectedFault.LOST_ANSWER, InjectedFault.FAILING_UNDO]
 
     report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.keys import derive_key, undo_key_of
+from countermand.saga.model.idempotency_keys import derive_key, undo_key_of
 from countermand.saga.model.policy import Money
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing.servers import until

@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing import until
 from countermand.testing.servers import servers_group
-from countermand.tools.providers.aws.connection import AwsAccount, Response, call, use_account
+from countermand.tools.providers.aws.connection import AwsAccount, AwsResponse, call, use_account
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -71,7 +71,7 @@ async def has_started(url: str) -> bool:
 
 async def test_moto_accepts_every_request_and_its_responses_are_understood(moto: str) -> None:
     await until(lambda: has_started(moto))
-    await call("route53", "create_hosted_zone", Response, Name="example.dev", CallerReference="shapes")
+    await call("route53", "create_hosted_zone", AwsResponse, Name="example.dev", CallerReference="shapes")
 
     launching, launch = a_call(), LaunchInstances(image_id=IMAGE, instance_type="t3.small", count=2)
     instances = await launch_instances.declaration.forward(launching, launch)

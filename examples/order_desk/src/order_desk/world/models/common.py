@@ -80,7 +80,7 @@ class Undo(WireModel):
         return self
 
 
-class UndoResult(WireModel, Generic[ResultT]):
+class UndoResponse(WireModel, Generic[ResultT]):
     """The outcome of an undo; ``noop`` means that there was nothing to undo."""
 
     outcome: Literal["done", "noop"]

@@ -1,0 +1,265 @@
+"""The report of a batch, line by line and in total.
+
+A batch's state stores only each attempt's outcome. Answers and causes come from the sagas' results, or from their
+records if those are newer or the histories have expired.
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from datetime import datetime
+from functools import reduce
+from typing import NamedTuple
+
+from pydantic import Field
+from temporalio.client import Client, WorkflowExecution
+
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.outcomes import (
+    Amounts,
+    MoneyMoved,
+    line_outcome_of,
+    read_result,
+    reason_of,
+    recorded_money,
+)
+from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
+from countermand.agents.batch.state import EndedAttempt
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.saga.history.runs import read_closed
+from countermand.saga.history.temporal_queries import bounded_gather, quoted
+from countermand.saga.model.reports import CauseKind, Residual, RollbackCause, SagaReport
+from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.types import CallOutcome, FrozenModel
+from countermand.saga.recovery.saga_reader import detail_of
+
+_WITHOUT_FAILURE = {TurnOutcome.COMMITTED, TurnOutcome.NO_EFFECT, TurnOutcome.REVOKED}
+
+
+class BatchLineResult(FrozenModel):
+    """The result of one line of a batch, as ``countermand batch run --json`` prints it.
+
+    Attributes:
+        number: The line's number in its file.
+        id: The id that the line gave, or one derived from its text.
+        text: The answer to the line's request.
+        ending: How the line ended.
+        saga: The report of its saga.
+    """
+
+    number: int
+    id: str
+    text: str
+    ending: TurnOutcome
+    saga: SagaReport
+
+
+class BatchReportLine(FrozenModel):
+    """A line after its last attempt. ``seconds`` is that attempt's duration; money includes all attempts."""
+
+    number: int
+    id: str
+    saga: str
+    attempt: int
+    state: TurnOutcome
+    text: str
+    said: str = Field(description="The agent's last message; empty if the saga was terminated, or has expired.")
+    cause: RollbackCause | None
+    tool: str = Field(description="The tool whose step caused the failure; empty if none did.")
+    seconds: float | None
+    taken: Amounts
+    returned: Amounts
+    residuals: tuple[Residual, ...]
+
+
+class FailureGroup(FrozenModel):
+    """Lines that failed at the same tool for the same reason, with the message of the first of them."""
+
+    tool: str
+    kind: CauseKind
+    lines: int
+    message: str
+
+
+class OutcomeTotals(FrozenModel):
+    """The totals of lines with the same outcome. Money is in minor units by currency."""
+
+    lines: int
+    taken: Amounts
+    returned: Amounts
+
+    @property
+    def net_taken(self) -> Amounts:
+        """What was taken and not returned."""
+        return dict(Counter(self.taken) - Counter(self.returned))
+
+
+class BatchReport(FrozenModel):
+    """A batch's report; ``waiting`` counts the lines that have not ended."""
+
+    batch: str
+    lines: tuple[BatchReportLine, ...]
+    waiting: int
+    states: dict[TurnOutcome, OutcomeTotals]
+    total: OutcomeTotals
+    failures: tuple[FailureGroup, ...] = Field(description="The most frequent first.")
+    began: datetime | None
+    ended: datetime | None
+
+
+class _LineSaga(NamedTuple):
+    """The saga of one attempt at a line, in its current state. ``answer`` is the agent's last message."""
+
+    report: SagaReport
+    answer: str
+    money: MoneyMoved
+
+
+async def read_report(client: Client, batch_id: str) -> BatchReport:
+    """The report of a batch, whether or not it has ended. Raises as ``read_snapshot``."""
+    batch = await read_snapshot(client, batch_id)
+    sagas_of_batch = "WorkflowId STARTS_WITH " + quoted(f"{batch_id}/")
+    executions = {execution.id: execution async for execution in client.list_workflows(sagas_of_batch)}
+
+    attempts_by_index: dict[int, list[EndedAttempt]] = {index: [] for index in batch.state.ended_lines()}
+    for attempt in batch.state.ended:
+        if attempt.place in attempts_by_index:
+            attempts_by_index[attempt.place].append(attempt)
+
+    report_lines = await bounded_gather(
+        lambda attempts: _report_line(client, batch, attempts, executions), attempts_by_index.values()
+    )
+    return summarize(
+        batch_id,
+        sorted(report_lines, key=lambda line: line.number),
+        list(executions.values()),
+        total=batch.state.batch.lines - len(batch.state.withdrawn),
+    )
+
+
+def summarize(
+    batch_id: str, lines: list[BatchReportLine], executions: list[WorkflowExecution], *, total: int
+) -> BatchReport:
+    """Add the totals to the lines that have ended.
+
+    ``executions`` are the workflows of the batch's sagas, and ``total`` also counts the lines that have not ended.
+    """
+    totals_by_state: dict[TurnOutcome, OutcomeTotals] = {}
+    for state in {line.state for line in lines}:
+        totals_by_state[state] = _outcome_totals([line for line in lines if line.state is state])
+
+    close_times = [execution.close_time for execution in executions if execution.close_time]
+    return BatchReport(
+        batch=batch_id,
+        lines=tuple(lines),
+        waiting=total - len(lines),
+        states=totals_by_state,
+        total=_outcome_totals(lines),
+        failures=_failures((line.tool, line.cause) for line in lines if line.cause and _is_failure(line.cause)),
+        began=min((execution.start_time for execution in executions), default=None),
+        ended=max(close_times, default=None),
+    )
+
+
+async def read_failures(client: Client, batch: BatchSnapshot) -> tuple[FailureGroup, ...]:
+    """Why a batch's lines have failed, the most frequent reason first."""
+    last_attempts = batch.state.ended.last()
+    outcomes = batch.state.ended_lines()
+    failed = [last_attempts[index] for index in sorted(outcomes) if outcomes[index] not in _WITHOUT_FAILURE]
+    sagas = await bounded_gather(lambda attempt: _read_attempt(client, batch.saga_of(attempt), attempt.state), failed)
+    reports = [saga.report for saga in sagas]
+    return _failures((_failed_tool(each), each.cause) for each in reports if each.cause and _is_failure(each.cause))
+
+
+def _is_failure(cause: RollbackCause) -> bool:
+    return cause.kind is not CauseKind.REVOKED
+
+
+def _failures(failed: Iterable[tuple[str, RollbackCause]]) -> tuple[FailureGroup, ...]:
+    """Count causes by their tool, kind and reason; the most frequent come first."""
+    groups: dict[tuple[str, CauseKind, str], list[RollbackCause]] = {}
+    for tool, cause in failed:
+        groups.setdefault((tool, cause.kind, reason_of(cause)), []).append(cause)
+    failures = [
+        FailureGroup(tool=tool, kind=kind, lines=len(causes), message=causes[0].message)
+        for (tool, kind, _), causes in groups.items()
+    ]
+    return tuple(sorted(failures, key=lambda group: group.lines, reverse=True))
+
+
+async def read_line(client: Client, saga_id: str, line: BatchLine, outcome: TurnOutcome) -> BatchLineResult:
+    """The result of one attempt at a line, with the agent's last message."""
+    saga = await _read_attempt(client, saga_id, outcome)
+    return BatchLineResult(number=line.number, id=line.id, text=saga.answer, ending=outcome, saga=saga.report)
+
+
+def _outcome_totals(lines: list[BatchReportLine]) -> OutcomeTotals:
+    return OutcomeTotals(
+        lines=len(lines),
+        taken=_total(line.taken for line in lines),
+        returned=_total(line.returned for line in lines),
+    )
+
+
+def _total(amounts: Iterable[Amounts]) -> Amounts:
+    total = Counter[str]()
+    for amount in amounts:
+        total.update(amount)
+    return dict(total)
+
+
+async def _report_line(
+    client: Client, batch: BatchSnapshot, attempts: list[EndedAttempt], executions: dict[str, WorkflowExecution]
+) -> BatchReportLine:
+    """Report a line by its last attempt, with the money of all its attempts."""
+    sagas = [await _read_attempt(client, batch.saga_of(attempt), attempt.state) for attempt in attempts]
+    money = reduce(MoneyMoved.plus, (saga.money for saga in sagas))
+    line = batch.lines[attempts[-1].place]
+    last = sagas[-1]
+    return BatchReportLine(
+        number=line.number,
+        id=line.id,
+        saga=last.report.id,
+        attempt=attempts[-1].attempt,
+        state=attempts[-1].state,
+        text=line.text,
+        said=last.answer,
+        cause=last.report.cause,
+        tool=_failed_tool(last.report),
+        seconds=_duration(executions.get(last.report.id)),
+        taken=money.taken,
+        returned=money.returned,
+        residuals=last.report.residuals,
+    )
+
+
+def _duration(execution: WorkflowExecution | None) -> float | None:
+    """The seconds that a workflow took; None if Temporal's list, which lags a little, does not show it as closed."""
+    if execution is None or execution.close_time is None:
+        return None
+    return (execution.close_time - execution.start_time).total_seconds()
+
+
+def _failed_tool(report: SagaReport) -> str:
+    """The tool that ended a saga; if an agent gave up, the last tool that refused a call."""
+    if report.cause is None:
+        return ""
+    if report.cause.step_no is not None:
+        return next((step.tool for step in report.steps if step.no == report.cause.step_no), "")
+    refused = [step.tool for step in report.steps if step.outcome is CallOutcome.REFUSED]
+    return refused[-1] if refused else ""
+
+
+async def _read_attempt(client: Client, saga_id: str, outcome: TurnOutcome) -> _LineSaga:
+    """Read the saga of an attempt whose current outcome is known."""
+    tools = tools_of(client)
+    result = await read_result(client, saga_id)
+    answer = result.text if result else ""
+    if result is None or result.ending is not outcome:
+        record = await read_closed(client, saga_id)
+        if record is not None:
+            return _LineSaga(detail_of(record).as_report(), answer, recorded_money(record, tools))
+    if result is not None:
+        return _LineSaga(result.saga, answer, line_outcome_of(result, tools).money)
+
+    # The saga was terminated and is not recovered yet; or it had no step with an effect, and has expired.
+    return _LineSaga(SagaReport(id=saga_id, state=outcome.saga_state), answer, MoneyMoved())

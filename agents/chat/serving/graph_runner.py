@@ -1,0 +1,510 @@
+"""Runs a served graph as the client of its turn's saga.
+
+A turn can take days, and must outlive its workers. So the turn (``GraphTurn``) is a series of runs, each of them one
+activity. A run continues from the checkpoint at which the previous one stopped::
+
+    run 1    gets the user's message, calls book(flight), and stops, because book(hotel) needs an approval
+    run 2    starts after the approval, calls book(hotel), and is lost with its worker
+    run 3    looks up the last checkpoint, gets the recorded result of book(hotel), and commits
+
+``GraphRunner`` has what all runs of a graph share in a process. ``_ServedGraphRun`` is one run.
+
+A turn without a ``session`` is a line of a batch, or a dry run.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextvars import Context
+from copy import copy
+from dataclasses import replace
+from typing import Any, cast
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AnyMessage
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.channels import DeltaChannel, LastValue
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import GraphDrained
+from langgraph.runtime import RunControl
+from langgraph.store.base import BaseStore, Op, PutOp, Result
+from langgraph.store.memory import InMemoryStore
+from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
+from temporalio import activity
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from typing_extensions import override
+
+from countermand.agents.chat.attachments import AttachmentReader, user_message
+from countermand.agents.chat.serving.checkpointer import (
+    TAKEOVER_DELAY,
+    TURN,
+    BufferedTurnCheckpointer,
+    CheckpointWriteBarrier,
+    RunStartPoint,
+    TurnCheckpointer,
+    last_checkpoint,
+)
+from countermand.agents.chat.serving.event_loop import GraphEventLoop
+from countermand.agents.chat.serving.graph_state import ChatGraph, added_messages, context_for, servable, shown_values
+from countermand.agents.chat.serving.interrupts import resume_command, waits_at_breakpoint, waits_of
+from countermand.agents.chat.serving.stream_reader import GraphStreamReader
+from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
+from countermand.agents.chat.turn_io import ThreadState
+from countermand.agents.chat.workflows.graph_turn import (
+    MODEL_OUTAGE,
+    GraphRunInput,
+    GraphRunOutput,
+    GraphTurn,
+    RunWaitConditions,
+    transaction_of,
+)
+from countermand.agents.langgraph.internals import AnyGraph, pending_interrupts
+from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_tools
+from countermand.agents.langgraph.transaction.transaction import (
+    ServedRunState,
+    Transaction,
+    TransactionFactory,
+    TransactionFinished,
+    logger,
+)
+from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
+from countermand.agents.messages import from_json, provider_messages
+from countermand.agents.models.allowed_files import check_model_files
+from countermand.agents.models.failures import ModelUnavailable
+from countermand.cache.session_feed import SessionFeed
+from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serialization import well_formed
+from countermand.saga.pipeline.http_and_network_errors import retry_after_of
+from countermand.tools import name_index
+
+
+class GraphRunner:
+    """Runs one graph on an event loop of its own. Any process that serves the graph can continue any of its turns.
+
+    Args:
+        graph: The graph to serve. A graph that is not wrapped yet gets wrapped.
+        begin: Begins a transaction of the application that serves the graph.
+        conversations: Stores the threads, unless the graph has a checkpointer that outlives this process.
+        feed: Receives the tokens of the graph's answers as they are produced.
+        context: The context variables that the graph's code sees.
+        loop: The event loop to run the graph on. By default, the runner starts a new loop.
+
+    Raises:
+        CountermandError: The graph can't hold a conversation.
+    """
+
+    def __init__(
+        self,
+        graph: AnyGraph,
+        begin: TransactionFactory,
+        conversations: ConversationStore,
+        feed: SessionFeed | None,
+        context: Context,
+        *,
+        loop: GraphEventLoop | None = None,
+    ) -> None:
+        self.graph = servable(graph, begin)
+        as_wrapped = cast("WrapArguments", wrapping_of(self.graph))
+        # A graph that was wrapped before keeps its options. But its transactions must use the engine of whoever serves
+        # it, which need not be the ``Countermand`` that has wrapped it. And its runs don't wait at the run throttle,
+        # which holds back new sagas in an overloaded process: a turn's saga exists already.
+        self.wrapping = replace(as_wrapped, begin=begin, throttle=None)
+        self.conversations = conversations
+        self.feed = feed
+        self.context = context
+        self.checkpointer = _checkpointer_of(self.graph, conversations)
+        self.files = AttachmentReader()
+        # A ``DeltaChannel`` is rebuilt from the writes of all earlier checkpoints, and stores each value only once.
+        channels = cast("dict[str, object]", self.graph.channels)
+        self.needs_history = any(isinstance(channel, DeltaChannel) for channel in channels.values())
+        self.has_breakpoints = _has_breakpoints(self.graph)
+        self.loop = loop or GraphEventLoop()
+        self._owns_loop = loop is None
+        self._fallback_stores = defaultdict[str, BaseStore](_FallbackMemoryStore)
+
+    async def run(self, given: GraphRunInput) -> GraphRunOutput:
+        """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
+        try:
+            # A client chooses the model's name, which may be the path of a script. It must not read just any file.
+            self.context.copy().run(check_model_files, given.turn.model)
+        except ModelUnavailable as error:
+            raise ApplicationError(str(error), non_retryable=True) from error
+        return await _ServedGraphRun(self, given).run()
+
+    def store_for(self, tenant: str) -> BaseStore:
+        """The graph's store for long-term memory, or else one in memory for each tenant.
+
+        A graph that was written for LangGraph's server has no store, and expects to get one.
+        """
+        if self.graph.store is not None:
+            return self.graph.store
+        return self._fallback_stores[tenant]
+
+    def close(self) -> None:
+        """Stop the event loop, if this runner has started it."""
+        if self._owns_loop:
+            self.loop.close()
+
+
+class _FallbackMemoryStore(InMemoryStore):
+    """A store for a graph that has none. It warns at the first write, since no other process will find the data."""
+
+    _has_warned = False
+
+    @override
+    def batch(self, ops: Iterable[Op]) -> list[Result]:
+        return super().batch(self._warn_at_first_write(ops))
+
+    @override
+    async def abatch(self, ops: Iterable[Op]) -> list[Result]:
+        return await super().abatch(self._warn_at_first_write(ops))
+
+    def _warn_at_first_write(self, ops: Iterable[Op]) -> list[Op]:
+        """Return the operations as a list, because looking at them may use up an iterator."""
+        operations = [*ops]
+        if not self._has_warned and any(isinstance(operation, PutOp) for operation in operations):
+            self._has_warned = True
+            logger.warning("the graph has no store, so what it stores ends with this process: compile it with store=")
+        return operations
+
+
+def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
+    """The graph's own checkpointer, or Countermand's if the graph has none or only one in memory."""
+    own = cast("Any", graph).checkpointer
+    if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
+        return cast("BaseCheckpointSaver[Any]", own)
+    # Compiling tells a checkpointer which types of the state it may load.
+    return cast("BaseCheckpointSaver[Any]", graph.builder.compile(conversations.checkpointer).checkpointer)
+
+
+def _has_breakpoints(graph: Any) -> bool:  # noqa: ANN401 - LangGraph's graphs have no common public type
+    """Whether the graph or a subgraph has a breakpoint, which any run that continues the thread would pass."""
+    graphs: list[Any] = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
+    return any(
+        getattr(each, "interrupt_before_nodes", None) or getattr(each, "interrupt_after_nodes", None) for each in graphs
+    )
+
+
+class _ShutdownDrain(RunControl):
+    """Stops a run after its superstep if its worker exits, unless the next run would repeat an undeclared tool."""
+
+    def __init__(self, served: ServedRunState) -> None:
+        super().__init__()
+        self._served = served
+        self._worker_exits = asyncio.create_task(activity.wait_for_worker_shutdown())
+
+    @property
+    @override
+    def drain_requested(self) -> bool:
+        return self._worker_exits.done() and not self._served.undeclared
+
+    def close(self) -> None:
+        self._worker_exits.cancel()
+
+
+class _ServedGraphRun:
+    """One run of a graph for a turn: finds its checkpoint and input, runs it, and returns the messages it added."""
+
+    def __init__(self, runner: GraphRunner, given: GraphRunInput) -> None:
+        turn = given.turn
+        self._runner = runner
+        self._given = given
+        self._turn = turn
+        self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
+        self._activity_id = activity.info().activity_id
+        self._thread = turn.session or self._saga.id
+        self._tenant = turn.principal.tenant
+        self._served = ServedRunState(f"t{turn.turn}", waits_for_model=given.waits_for_model)
+        self._transaction = self._begin()
+        self._barrier = CheckpointWriteBarrier(self._transaction, self._served, self._is_current)
+        # Runs share the graph, but each has its own checkpointer, and its tenant's store.
+        self._graph = copy(runner.graph)
+        self._graph.store = runner.store_for(self._tenant)
+        configurable = {**turn.graph.configurable_for(turn.principal), **turn.configurable, "thread_id": self._thread}
+        self._config: RunnableConfig = {"configurable": configurable, "metadata": {TURN: given.name}}
+        self._stream_reader = GraphStreamReader()
+
+    async def run(self) -> GraphRunOutput:
+        resume_from = await self._checkpoint_of_previous_run()
+        self._served.continues = bool(resume_from)
+        checkpointer = await self._open_thread(resume_from)
+        graph_input = await self._graph_input(checkpointer)
+
+        output = await self._run_graph(graph_input)
+
+        store = self._runner.checkpointer
+        is_last_run = output.waits is None
+        if is_last_run and self._turn.session is None and isinstance(store, SqlCheckpointer):
+            # A batch line or a dry run has no next turn, so its thread can be erased. Only our checkpointer does that.
+            await asyncio.to_thread(store.retire, self._thread)
+        elif output.is_complete and not self._runner.needs_history:
+            await asyncio.to_thread(checkpointer.compact, self._turn.thread.checkpoint)
+
+        thread = ThreadState(
+            checkpoint=checkpointer.head,
+            digest=await self._cache_checkpoint(checkpointer) if output.is_complete else "",
+            values=shown_values(self._graph, self._stream_reader.values),
+        )
+        messages = added_messages(self._stream_reader.values, self._given.name)
+        return output.model_copy(update={"messages": tuple(messages), "thread": thread})
+
+    async def _checkpoint_of_previous_run(self) -> str:
+        """Return the id of the checkpoint at which the turn's previous run stopped; empty if there is none."""
+        if self._given.checkpoint is not None:
+            return self._given.checkpoint
+        # The previous run was lost, so it has not reported its checkpoint. It may even be writing one now.
+        await asyncio.sleep(TAKEOVER_DELAY)
+        return await asyncio.to_thread(last_checkpoint, self._runner.checkpointer, self._thread, self._given.name)
+
+    async def _graph_input(self, checkpointer: TurnCheckpointer) -> object:
+        """Return the user's message, or the resume values for the graph's interrupts, or None to simply continue."""
+        if not self._served.continues:
+            return await self._first_input(has_thread=bool(checkpointer.head))
+        if not self._given.answers:
+            return None
+        # The interrupts come from the checkpoint, because a graph's state omits those of its error handlers.
+        paused = await checkpointer.aget_tuple(self._config)
+        interrupts = pending_interrupts(paused) if paused else ()
+        return resume_command(self._given.answers, interrupts)
+
+    def _begin(self) -> Transaction:
+        """Begin the transaction of this run, and attach it to the turn's saga, which exists already."""
+        wrapping = self._runner.wrapping
+        # An earlier release may have begun the turn, so its policy may name tools that have been renamed since.
+        policy = self._turn.graph.policy.renamed(name_index.new_names())
+        if wrapping.options.policy and not self._turn.graph.replaces_policy:
+            policy = policy.extended(wrapping.options.policy)
+        options = replace(wrapping.options, policy=policy, dry_run=self._turn.dry_run)
+        if self._given.has_committed:
+            # A check that has let the saga commit must not be repeated.
+            options = replace(options, check=None)
+
+        # ``client`` is this run's number, by which the saga rejects the requests of earlier runs.
+        start = transaction_of(self._turn).model_copy(update={"client": self._given.client})
+        transaction = wrapping.begin(options)
+        transaction.switch_to(SagaClient(transaction.engine, self._saga.id, start))
+        transaction.saga_client.mark_started()
+        transaction.earlier = start.earlier
+        transaction.served = self._served
+        return transaction
+
+    async def _open_thread(self, resume_from: str) -> TurnCheckpointer:
+        """Give the graph a checkpointer that begins at ``resume_from``, or else where the last turn has ended."""
+        last_turn = self._turn.thread
+        cache = self._runner.conversations.cache
+        cached = None
+        # The cache has only the checkpoints with which turns have ended.
+        if cache is not None and last_turn.digest and not resume_from:
+            cached = await cache.for_tenant(self._tenant).checkpoint(self._thread, last_turn.digest)
+
+        checkpoint_id = resume_from or last_turn.checkpoint
+        checkpointer = self._checkpointer_at(
+            RunStartPoint(self._thread, self._given.name, checkpoint_id, cached, bool(resume_from))
+        )
+        if checkpoint_id and not await asyncio.to_thread(checkpointer.preload):
+            raise ApplicationError(EXPIRED, non_retryable=True)
+        self._graph.checkpointer = checkpointer
+        return checkpointer
+
+    def _checkpointer_at(self, start: RunStartPoint) -> TurnCheckpointer:
+        store = self._runner.checkpointer
+        # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
+        if not isinstance(store, SqlCheckpointer) or self._runner.has_breakpoints:
+            return TurnCheckpointer(store, start, self._barrier)
+        checkpointer = BufferedTurnCheckpointer(store, start, self._barrier)
+        self._served.flush_checkpoints = checkpointer.flush
+        return checkpointer
+
+    async def _cache_checkpoint(self, checkpointer: TurnCheckpointer) -> str:
+        """Put the turn's last checkpoint into the cache, and return its digest; an empty string if there is none."""
+        cache = self._runner.conversations.cache
+        if cache is None or self._turn.session is None:
+            return ""
+        snapshot = await asyncio.to_thread(checkpointer.snapshot, tenant=self._tenant, version=self._turn.turn)
+        if snapshot is None:
+            return ""
+        await cache.for_tenant(self._tenant).put_checkpoint(snapshot)
+        return snapshot.digest
+
+    async def _first_input(self, *, has_thread: bool) -> dict[str, Any]:
+        """Build a turn's input: the messages that the thread lacks, then the user's."""
+        messages: list[AnyMessage] = []
+        if has_thread and isinstance(self._graph.channels["messages"], LastValue):
+            # This field has no reducer, so the input replaces the thread's messages, and has to repeat them.
+            state = await self._graph.aget_state(self._config)
+            messages.extend(state.values.get("messages", []))
+
+        missing = await self._messages_missing_from_thread()
+        new = provider_messages([*missing, user_message(self._turn.text, self._turn.attachments)])
+        # By this id, ``added_messages`` finds where the turn's answer begins.
+        new[-1] = new[-1].model_copy(update={"id": self._given.name})
+        messages += [await self._runner.files.inline(message, self._tenant) for message in new]
+        return {"messages": messages}
+
+    async def _messages_missing_from_thread(self) -> Sequence[AnyMessage]:
+        """The messages since the thread's checkpoint: those of turns that were rolled back, and notices."""
+        # The conversation has had ``said`` messages, of which the checkpoint has seen ``thread.messages``.
+        count = self._turn.said - self._turn.thread.messages
+        if self._turn.context is None or count <= 0:
+            return ()
+        context = await self._runner.conversations.read(self._turn.context, self._tenant)
+        if context is None:
+            raise ApplicationError(EXPIRED, non_retryable=True)
+        return from_json(context.messages[-count:])
+
+    async def _run_graph(self, graph_input: object) -> GraphRunOutput:
+        """Run the graph and return how it ended. Raises if the run was abandoned, or its saga could not be reached."""
+        given = self._given
+        if given.has_committed and not self._served.continues:
+            # The lost run has committed, but left no checkpoint. Starting over would repeat its work.
+            return GraphRunOutput()
+        if self._may_skip_breakpoint():
+            return GraphRunOutput(waits=await self._wait_at_breakpoint())
+        is_first_run_of_saga = given.client <= 1
+        if not is_first_run_of_saga:
+            await self._load_progress()
+        self._check_tools()
+
+        error = await self._stream(graph_input)
+        await asyncio.to_thread(self._served.flush_checkpoints)
+
+        if error is not None and self._served.failed_by_outage:
+            raise ApplicationError(
+                "the model is unavailable",
+                type=MODEL_OUTAGE,
+                next_retry_delay=retry_after_of(error),
+                category=ApplicationErrorCategory.BENIGN,
+            )
+        state = self._transaction.state
+        saga_knows_outcome = isinstance(state, TransactionFinished) and (state.paused or state.report)
+        if self._served.is_lost or not saga_knows_outcome:
+            # The saga has not heard of this error, as after an outage. Failing the activity lets another run try.
+            raise error or CountermandError("the graph stopped without ending its saga")
+        if isinstance(state, TransactionFinished) and state.paused:
+            return await self._paused_output(error)
+        return GraphRunOutput(is_complete=error is None, seen=self._transaction.reads.state())
+
+    def _may_skip_breakpoint(self) -> bool:
+        """Whether the previous run may have stopped at a breakpoint, and no person has been asked about it yet."""
+        if self._given.has_waited or self._given.has_committed:
+            return False
+        return self._served.continues and self._runner.has_breakpoints
+
+    def _check_tools(self) -> None:
+        """Apply ``wrap``'s rules for a release that has changed the tools of the conversation's earlier calls.
+
+        Raises:
+            IncompatibleRelease: An open saga has called a tool that this code lacks. The turn then waits.
+        """
+        transaction = self._transaction
+        transaction.graph_tools.use(self._graph)
+        if not self._served.continues:
+            # ``WrappedGraphRun`` checks a run that continues, together with its nodes.
+            check_tools(transaction.call_log, transaction.graph_tools)
+        transaction.residual_effects.tools.update(map(name_index.current_name, self._turn.remaining_tools))
+        ask_for_changed_tools(transaction.residual_effects, transaction.call_log, transaction.graph_tools)
+
+    async def _load_progress(self) -> None:
+        """Load what earlier runs have stored in the saga, so that their calls are not made again."""
+        call_log = self._transaction.call_log
+        call_log.load(await self._saga.query(GraphTurn.progress))
+        # This run resumes the paused one. Otherwise the saga would pause again at this run's end.
+        call_log.paused.clear()
+        previous_run_was_lost = self._given.checkpoint is None
+        if previous_run_was_lost:
+            # That run may have finished the paused tasks without telling its saga.
+            call_log.unfinished.dismiss_waiting(self._served.name)
+
+    async def _paused_output(self, error: BaseException | None) -> GraphRunOutput:
+        """Return what a paused run waits for, once the saga knows whether the next run can safely continue it."""
+        worker_exits = isinstance(error, GraphDrained)
+        if worker_exits:
+            waits = RunWaitConditions()
+        elif self._stream_reader.interrupts:
+            waits = waits_of(self._stream_reader.interrupts)
+        else:
+            waits = await self._wait_at_breakpoint()
+        if waits.questions or waits.breakpoint:
+            # A graph that interrupts itself has chosen to repeat that node, with any undeclared tools in it.
+            await asyncio.to_thread(self._barrier.all_tasks_saved)
+        else:
+            # Nothing is written. This call sends the saga what has changed, such as an undeclared tool that has run.
+            await asyncio.to_thread(self._barrier.may_write)
+        return GraphRunOutput(waits=waits, seen=self._transaction.reads.state())
+
+    async def _wait_at_breakpoint(self) -> RunWaitConditions:
+        return waits_at_breakpoint(await self._graph.aget_state(self._config, subgraphs=True))
+
+    async def _stream(self, graph_input: object) -> BaseException | None:
+        """Run the graph on its own loop, where its code does not see the activity. Returns the error that ends it."""
+        # The worker's interceptors may watch the run, as for traces.
+        callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
+        traced: dict[str, Any] = get_tracing_context()
+        drain = _ShutdownDrain(self._served)
+
+        def begin(_options: TransactionOptions) -> Transaction:
+            return self._transaction
+
+        # The graph gets the transaction that is attached to the turn. It adds no notice of a rollback to its messages,
+        # since the turn writes its own.
+        wrapping = replace(self._runner.wrapping, options=self._transaction.options, always_raises=True, begin=begin)
+        # The overloads of ``astream`` don't know the argument ``_wrapping``.
+        graph: Any = self._graph
+        turn = self._turn
+        context = context_for(self._graph, turn.principal, turn.model, confirmed=turn.confirmed)
+        if context is not None:
+            context = {**turn.context_values, **context}
+        stream_modes = ["values", "updates"]
+        if self._turn.session:
+            # Only a conversation has a user who reads the tokens as they arrive.
+            stream_modes.append("messages")
+
+        async def read() -> None:
+            with tracing_context(**traced):
+                chunks: AsyncIterator[Any] = graph.astream(
+                    graph_input,
+                    self._config | {"callbacks": [self._barrier, *callbacks]},
+                    stream_mode=stream_modes,
+                    subgraphs=True,
+                    context=context,
+                    control=drain,
+                    _wrapping=wrapping,
+                )
+                async for namespace, mode, chunk in chunks:
+                    if text := self._stream_reader.take(namespace, mode, chunk):
+                        await self._publish_text(text)
+
+        try:
+            task = await self._runner.loop.run(read(), self._runner.context, self._record_cancel)
+        finally:
+            drain.close()
+        return asyncio.CancelledError() if task.cancelled() else task.exception()
+
+    async def _publish_text(self, text: str) -> None:
+        """Append tokens of the answer to the session's feed, under the workflow id that the turn's ticket has."""
+        feed = self._runner.feed
+        if not feed:
+            return
+        # With ``keep_open``, the turn and its saga are two workflows, which ``relay`` names.
+        turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
+        appending = feed.for_tenant(self._tenant).append(
+            self._thread, TEXT, {"saga": turn_id, "text": well_formed(text)}
+        )
+        # This is the graph's loop, and the connection to Redis belongs to the worker's loop.
+        await asyncio.wrap_future(self._transaction.engine.submit(appending))
+
+    async def _is_current(self) -> bool:
+        """Ask Temporal whether it still counts this run's activity as running."""
+        description = await self._saga.describe()
+        pending = description.raw_description.pending_activities
+        return any(each.activity_id == self._activity_id for each in pending)
+
+    def _record_cancel(self) -> None:
+        """Mark the run as lost if the cancel comes from a timeout or the worker's exit, and not from its saga."""
+        reason = activity.cancellation_details()
+        if not (reason and reason.cancel_requested):
+            self._served.abandon()

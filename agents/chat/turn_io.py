@@ -1,0 +1,333 @@
+"""A turn's start input and result, and the texts that describe a rollback to the user."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
+from operator import not_
+from typing import Annotated, NamedTuple
+
+from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
+from pydantic import Field
+from temporalio import activity, workflow
+from temporalio.client import WorkflowFailureError
+from temporalio.exceptions import FailureError
+
+from countermand.agents.chat.attachments import Attachments
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
+from countermand.agents.messages import Message, NoticeKind, WithdrawnTurns, as_notice
+from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
+from countermand.cache.values import ContextRef
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
+from countermand.saga.model.exception_formatting import as_one_line, as_time
+from countermand.saga.model.ids import BATCH
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.reports import (
+    ApprovalRequest,
+    DryRunStep,
+    SagaReport,
+    SagaState,
+    StepReport,
+    keeps_calls,
+    only_watches,
+    undid_nothing,
+)
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Principal, SagaOptions
+from countermand.saga.policy.calls import PolicyVerdict
+from countermand.saga.policy.limits import SessionPolicyState
+
+TOOL_MISSING = "ToolMissing"
+"""The type of the error for a graph that uses a tool which the worker does not serve."""
+
+LINE_WAITS = "countermand.line_waits"
+"""The signal by which a batch line tells the batch workflow what it waits for; also that wait's key in its memo."""
+
+_NO_ANSWER = "The model gave no answer."
+
+
+# The start input of a turn.
+
+
+class ThreadState(FrozenModel):
+    """The point in its graph's thread that a conversation has reached: the end of its last committed turn.
+
+    Attributes:
+        checkpoint: The checkpoint's id; empty before the first turn.
+        digest: The digest of the checkpoint's copy in the cache.
+        messages: How many of the conversation's messages the checkpoint has seen.
+        values: The graph's output besides its messages, as far as it fits into 100 kB.
+    """
+
+    checkpoint: str = ""
+    digest: str = ""
+    messages: int = 0
+    values: JsonObject = Field(default={})
+
+
+InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == ThreadState())]
+"""A ``ThreadState`` as a field, which is left out of payloads while it is empty."""
+
+
+class RelayedTurnIds(FrozenModel):
+    """The workflow ids of a turn and of a saga that may outlive it. ``continues`` means an earlier turn began it."""
+
+    turn: str
+    saga: str
+    continues: bool
+
+
+class TurnInput(FrozenModel):
+    """A user's message, the settings of the turn, and the state of the session that it continues.
+
+    Attributes:
+        session: The conversation's id; None for a line of a batch, and for a dry run.
+        context: Refers to the stored messages of the conversation so far; None before its first turn.
+        confirmed: Whether the user has confirmed the request in advance.
+        configurable: Values for the graph's ``config["configurable"]``.
+        context_values: Values for the fields of the graph's runtime context.
+        session_state: What the policy remembers of earlier turns.
+        said: How many messages the conversation has had, including those that were dropped.
+        relay: Set with ``keep_open``, where the turn and its saga are two workflows.
+        withdrawn: If the message is an edit, the turns that it replaces.
+        remaining_tools: The tools with an effect that an edit could not undo. Another call of one needs an approval.
+        heartbeat_timeout: After how long a silent worker counts as lost.
+        refusal: Why the turn can't be answered; empty if it can.
+    """
+
+    text: Masked
+    attachments: Attachments = ()
+    model: str = ""
+    graph: ServedGraph
+    session: str | None = None
+    principal: Principal = Principal()
+    turn: int = Field(default=1, ge=1)
+    context: ContextRef | None = None
+    confirmed: bool = False
+    dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
+    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    context_values: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
+    thread: InThread = ThreadState()
+    said: int = Field(default=0, exclude_if=lambda said: not said)
+    options: SagaOptions = SagaOptions()
+    relay: RelayedTurnIds | None = Field(default=None, exclude_if=lambda relay: relay is None)
+    withdrawn: WithdrawnTurns | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
+    remaining_tools: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    heartbeat_timeout: timedelta = HEARTBEAT_TIMEOUT
+    refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
+
+
+# The result of a turn, and the text that reports a rollback to its user.
+
+
+class TurnResult(FrozenModel):
+    """The result of one user message. Read ``ending`` for the outcome, and ``text`` for the answer.
+
+    Attributes:
+        session: The conversation's id, if there is one.
+        turn: The turn's number in the conversation.
+        saga: The report of its saga.
+        verdicts: The policy's decision about each call, in order.
+        usage: Requests, tokens and cost, by model.
+        session_state: What the policy remembers for the next turn.
+        thread: The checkpoint that the next turn continues from, with the graph's output.
+        plan: What a dry run would do.
+        no_effect: Whether it committed without a lasting effect.
+        open_until: Until when the saga waits for the next message, if it is still open.
+        messages: The messages that followed the user's, in a form that the next model call accepts.
+    """
+
+    session: str | None
+    turn: int
+    saga: SagaReport
+    verdicts: tuple[PolicyVerdict, ...] = ()
+    usage: dict[str, ModelUsage] = Field(default={})
+    session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
+    thread: InThread = ThreadState()
+    plan: tuple[DryRunStep, ...] = ()
+    no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
+    open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
+    messages: list[Message] = Field(min_length=1)
+
+    @property
+    def ending(self) -> TurnOutcome:
+        """How the turn ended."""
+        return TurnOutcome.OPEN if self.open_until else turn_outcome_of(self.saga.state, no_effect=self.no_effect)
+
+    @property
+    def text(self) -> str:
+        """The answer to the user."""
+        # A graph may end on a call that it does not run, such as ``Done``. The error that closes it is for the model.
+        said = [message for message in self.messages if not _is_tool_error(message)]
+        answer = _shown(said[-1]) if said else _NO_ANSWER
+
+        if self.ending is TurnOutcome.KEPT and len(said) > 1:
+            # The last message is our report. Nothing was undone, so the agent's own answer before it is shown too.
+            before_report = said[-2]
+            if isinstance(before_report, AIMessage) and not before_report.tool_calls:
+                return f"{before_report.text}\n\n{answer}"
+        if self.open_until is None:
+            return answer
+        return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
+
+    @property
+    def conversation(self) -> list[AnyMessage]:
+        """``messages``, in which the report of a rollback is marked: it is not an answer of the model."""
+        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN} or undid_nothing(self.saga):
+            return self.messages
+        return [*self.messages[:-1], as_notice(self.messages[-1], NoticeKind.ROLLBACK)]
+
+
+def _is_tool_error(message: AnyMessage) -> bool:
+    return isinstance(message, ToolMessage) and message.status == "error"
+
+
+def _shown(last: AnyMessage) -> str:
+    """The text of a turn's last message. An answer that has not ended normally must not look complete."""
+    has_text = bool(last.text.strip())
+    complete = last.text if has_text else _NO_ANSWER
+    if not isinstance(last, AIMessage):
+        return complete
+    why = why_incomplete(last)
+    if not why:
+        return complete
+
+    if has_text:
+        return f"{last.text} … (cut: {why})"
+    sentence = why[0].upper() + why[1:]
+    refusal = refusal_of(last)
+    return f"{sentence}: {refusal}" if refusal else f"{sentence}."
+
+
+@activity.defn(name="result_of_turn")
+async def result_of_turn(saga_id: str) -> TurnResult | None:
+    """Wait for the result of a turn; None if its workflow was terminated."""
+    async with heartbeats(sparse=True):
+        try:
+            return await activity.client().get_workflow_handle(saga_id, result_type=TurnResult).result()
+        except WorkflowFailureError:
+            return None
+
+
+def describe_rollback(report: SagaReport) -> str:
+    """Describe a rollback for the user. The text is built from the report, since the model may be what failed."""
+    explanation = _explain_kept(report) if keeps_calls(report) else _explain_rollback(report)
+    # If the run had effects that no undo covers, the user must not read that nothing remains.
+    uncovered = report.cause.uncovered if report.cause else ""
+    return f"{explanation.outcome} {uncovered or explanation.reassurance}".rstrip()
+
+
+class _OutcomeExplanation(NamedTuple):
+    """What a saga's end means for its user.
+
+    Attributes:
+        outcome: Why the saga did not commit, and what was undone.
+        reassurance: A closing sentence, if none of the saga's steps remains in effect.
+    """
+
+    outcome: str
+    reassurance: str = ""
+
+
+def _explain_kept(report: SagaReport) -> _OutcomeExplanation:
+    kept = _step_names(step for step in report.steps if step.is_finished)
+    unresolved = f" Not resolved yet: {_residuals(report)}." if report.residuals else ""
+    return _OutcomeExplanation(f"Not completed: {_cause(report)}. These calls stay in effect: {kept}.{unresolved}")
+
+
+def _explain_rollback(report: SagaReport) -> _OutcomeExplanation:
+    cause = _cause(report)
+    left = _residuals(report)
+    if only_watches(report):
+        # No effect is known to remain, but a request that got no response may still reach its provider.
+        return _OutcomeExplanation(f"Rolling back: {cause}. Not final yet: {left}.")
+    if report.state is SagaState.COMPENSATING:
+        return _OutcomeExplanation(f"Rolling back: {cause}. Still under way: {left}.")
+    if report.state is SagaState.NEEDS_ATTENTION:
+        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
+        return _OutcomeExplanation(f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.")
+    if left:
+        return _OutcomeExplanation(f"Rolled back: {cause}. Not undone: {left}.")
+
+    # ``undo_no`` is a step's place in the order of the undos. A refused step had no effect to undo.
+    undone = [step for step in report.steps if step.undo_no and step.outcome is not CallOutcome.REFUSED]
+    if not undone:
+        return _OutcomeExplanation(f"Rolled back: {cause}.", "Nothing had been done.")
+    undone.sort(key=lambda step: step.undo_no or 0)
+    outcome = f"Rolled back: {cause}. Undone, in this order: {_step_names(undone)}."
+    return _OutcomeExplanation(outcome, "Nothing remains in effect.")
+
+
+def _step_names(steps: Iterable[StepReport]) -> str:
+    return ", ".join(f"{step.tool} (step {step.no})" for step in steps)
+
+
+def _cause(report: SagaReport) -> str:
+    """The cause as a customer may see it, in a form that fits into a sentence."""
+    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
+    return as_one_line(why).rstrip(".")
+
+
+def _residuals(report: SagaReport) -> str:
+    """The effects that the rollback has not removed, in words for a customer."""
+    return "; ".join(residual.for_customer().message for residual in report.residuals)
+
+
+def describe_later_outcome(report: SagaReport) -> str:
+    """Describe for the user how a rollback continued after its turn had ended."""
+    return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
+
+
+# A line signals the batch workflow while it waits, so that another line can use its concurrency slot.
+
+
+class BatchLineWait(FrozenModel):
+    """What a batch line waits for, such as an approval, a provider or its model, and until when."""
+
+    message: str
+    deadline: datetime
+    is_approval: bool = Field(default=False, exclude_if=not_)
+
+
+def wait_of(saga: SagaExecutor, approvals: Sequence[ApprovalRequest]) -> BatchLineWait | None:
+    """The first approval or pending step that a saga waits for; None if there is none."""
+    if saga.stopping:
+        return None
+    if approvals:
+        return BatchLineWait(
+            message=f"an approval of {approvals[0].tool}", deadline=approvals[0].expires, is_approval=True
+        )
+    if not saga.pending:
+        return None
+    step = saga.pending[0]
+    message = f"the provider of {step.tool}" if step.is_recovery or not step.message else step.message
+    return BatchLineWait(message=truncated(message, 200), deadline=step.deadline)
+
+
+def report_waits(current_wait: Callable[[], BatchLineWait | None]) -> None:
+    """Start a task that reports each change of a saga's wait to the batch that started it, if there is one."""
+    parent = workflow.info().parent
+    if parent is not None and parent.workflow_id.startswith(BATCH):
+        asyncio.create_task(_report_waits(parent.workflow_id, current_wait))  # noqa: RUF006 - a workflow keeps its tasks
+
+
+async def _report_waits(batch_id: str, current_wait: Callable[[], BatchLineWait | None]) -> None:
+    reported: BatchLineWait | None = None
+
+    def has_changed() -> bool:
+        return current_wait() != reported
+
+    while True:
+        await workflow.wait_condition(has_changed)
+        reported = current_wait()
+        # A client reads the memo without a worker, and while no batch workflow runs.
+        workflow.upsert_memo({LINE_WAITS: reported})
+        # The batch may be paused.
+        with suppress(FailureError):
+            batch = workflow.get_external_workflow_handle(batch_id)
+            await batch.signal(LINE_WAITS, args=[workflow.info().workflow_id, reported])

@@ -1,0 +1,686 @@
+"""``GraphTurn``: the saga workflow that runs a served graph for chat turns or a batch line.
+
+An ``ApplicationSaga`` waits for a client to send it calls. A served graph has no such client, so this saga starts its
+own: a run of the graph, as an activity (``agents/chat/serving/graph_runner.py``). A run ends in one of four ways:
+
+- The graph has finished. The run has then asked for the commit or the rollback, or left the saga open.
+- The graph has to wait, say for an approval. This workflow waits in its place, and then starts the next run.
+- The run is lost with its worker. This workflow starts the next run, which continues from the last checkpoint.
+- The run's model is unavailable. This workflow does the same after a pause, until the recovery deadline.
+
+With ``keep_open``, one saga spans several turns. ``RelayedTurnInbox`` receives their messages and sends back their
+results. Each such turn is a ``RelayedTurn`` workflow, and its input has a ``relay``.
+
+If no worker has a release that can continue a run, the turn is held until one does.
+"""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from langchain_core.messages import AIMessage
+from pydantic import BaseModel, Field, JsonValue
+from temporalio import workflow
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, FailureError
+from typing_extensions import override
+
+from countermand.agents.chat.served_graph import queue_of_runs
+from countermand.agents.chat.store import EXPIRED
+from countermand.agents.chat.turn_io import (
+    BatchLineWait,
+    ThreadState,
+    TurnInput,
+    TurnResult,
+    describe_rollback,
+    report_waits,
+    wait_of,
+)
+from countermand.agents.messages import Message
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.execution.resets import first_reached_after_reset
+from countermand.saga.execution.residuals_workflow import SETTLED
+from countermand.saga.history.temporal_queries import if_found, initial_state
+from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
+from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
+from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
+from countermand.saga.model.ids import HELD, REQUEST
+from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause, SagaState, undid_nothing
+from countermand.saga.model.tool_descriptor import ToolDescriptor
+from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.workflow_helpers import missed_heartbeat, uninterrupted, wait_until, workflow_logger
+from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
+from countermand.saga.policy.calls import CallOrigin, ValidatedCall
+from countermand.saga.policy.limits import SessionPolicyState
+from countermand.saga.workflows.application_saga import ApplicationSaga
+from countermand.saga.workflows.messages import (
+    RISK,
+    ApplicationSagaInput,
+    ClientDecision,
+    ClientRequest,
+    EndRequest,
+    ModelDecision,
+)
+
+RUN_GRAPH = "run_graph"
+
+MODEL_OUTAGE = "ModelOutage"
+"""The failure of a run whose model is unavailable. Its saga is still open."""
+
+INTERRUPT = "interrupt"
+"""The approval rule for a graph's interrupts; also the tool name shown for an interrupt that is not about a call."""
+
+MAX_LOSSES = 10
+"""How many runs of one turn may be lost. The turn itself may be what kills its workers."""
+
+_FIRST_HOLD = timedelta(seconds=1)
+_LONGEST_HOLD = timedelta(minutes=5)
+"""The shortest and the longest pause before a held turn asks the workers again."""
+
+_FIRST_PAUSE = timedelta(milliseconds=100)
+"""The base of the pause after a run that has failed with an error. The pause doubles with each loss."""
+
+_LONGEST_RUN = timedelta(days=365)
+
+NEXT_MESSAGE = "countermand.next_message"
+"""The signal to an open saga: its next turn, or None to find out whether its workflow still runs."""
+
+ANSWERED = "countermand.answered"
+"""The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
+
+_WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end"}
+"""The updates and signals in which a run reports its model calls."""
+
+
+class InterruptApprovalArgs(FrozenModel):
+    """An interrupt of the graph, as a call for a person to decide."""
+
+    tool: ToolDescriptor
+    args: JsonObject
+
+
+class StaticBreakpoint(FrozenModel):
+    """A stop at a static breakpoint. ``checkpoints`` identifies it: those of the graph and its stopped subgraphs."""
+
+    checkpoints: tuple[str, ...]
+    questions: tuple[InterruptApprovalArgs, ...]
+
+
+class RunWaitConditions(FrozenModel):
+    """What a stopped run is waiting for. It is empty if the run stopped because its worker is exiting.
+
+    Attributes:
+        approvals: The ids of its calls' requests for approval.
+        pending: Its calls whose results come later.
+        questions: The graph's own interrupts. One that asks for a review has an approval request for each call.
+        breakpoint: The static breakpoint at which it has stopped, or may have stopped.
+    """
+
+    approvals: tuple[str, ...] = ()
+    pending: tuple[PendingStep, ...] = ()
+    questions: dict[str, tuple[InterruptApprovalArgs, ...]] = Field(default={})
+    breakpoint: StaticBreakpoint | None = None
+
+
+class GraphRunInput(FrozenModel):
+    """A run of the graph for a turn.
+
+    Attributes:
+        name: Identifies the turn in its thread, even if an earlier conversation had the same id.
+        client: The run's number within the saga, which accepts requests only from the latest run.
+        checkpoint: Where the turn's last run has stopped. It is empty for the first run, and None after a loss.
+        answers: The resume values for the previous run's interrupts.
+        has_waited: Whether the run directly follows a wait.
+        has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
+        waits_for_model: Whether another run follows if the model is unavailable. If not, that error ends the saga.
+    """
+
+    turn: TurnInput
+    name: str
+    client: int = 0
+    checkpoint: str | None = ""
+    answers: JsonObject = Field(default={})
+    has_waited: bool = False
+    has_committed: bool = False
+    waits_for_model: bool = True
+
+
+class GraphRunOutput(FrozenModel):
+    """What a turn has added to the conversation so far, and what its run has read.
+
+    Attributes:
+        is_complete: Whether the graph has reached its end, so that the next turn can continue its ``thread``.
+        waits: None if the run was the turn's last.
+    """
+
+    messages: tuple[Message, ...] = ()
+    thread: ThreadState = ThreadState()
+    is_complete: bool = False
+    waits: RunWaitConditions | None = None
+    seen: SessionPolicyState = Field(default_factory=SessionPolicyState)
+
+
+@dataclass
+class _ModelOutage:
+    """A series of runs whose model was unavailable.
+
+    Attributes:
+        steps: How many steps the saga had. With another step, the model has responded, and a new series begins.
+        deadline: After this time, one more run is started.
+        retries: How many runs have been started since the first failure.
+    """
+
+    steps: int
+    deadline: datetime
+    retries: int = 0
+
+
+def transaction_of(turn: TurnInput) -> ApplicationSagaInput:
+    """Return the options with which a turn's saga starts."""
+    return ApplicationSagaInput(
+        lease=turn.graph.lease,
+        # A toolset's graph is named by its import path, whose last part is the agent's name in the audit log.
+        agent=turn.graph.name.rpartition(".")[2] or None,
+        session=turn.session,
+        policy=turn.graph.policy,
+        principal=turn.principal,
+        # An attached file is often a third party's text, so it counts as an untrusted read.
+        earlier=turn.session_state.merged(SessionPolicyState(tainted=bool(turn.attachments))),
+        options=turn.options,
+        rollback=turn.graph.rollback,
+        dry_run=turn.dry_run,
+    )
+
+
+@workflow.defn(name="GraphTurn", sandboxed=False)
+class GraphTurn(ApplicationSaga):
+    """A saga that runs its own graph, in activities; each such run drives the saga as its client.
+
+    When a run has to wait or loses its worker, a new run continues from the last checkpoint.
+    """
+
+    @workflow.init
+    def __init__(self, turn: TurnInput) -> None:
+        super().__init__(transaction_of(turn))
+        self._turns = RelayedTurnInbox(self._saga, turn)
+        # What the current turn has produced so far, and how many of the guard's verdicts belong to earlier turns.
+        self._output = GraphRunOutput()
+        self._earlier_verdicts = 0
+        # Where the thread is now, and where it returns to if this saga is rolled back.
+        self._thread = turn.thread
+        self._committed_thread = turn.thread
+        # The task that starts the runs of the current turn.
+        self._running: asyncio.Task[None] | None = None
+        self._requests = 0
+        self._passed_breakpoint: StaticBreakpoint | None = None
+        self._held_since: datetime | None = None
+        self._outage: _ModelOutage | None = None
+        self._model_wait: BatchLineWait | None = None
+        self._heartbeat_timeout = turn.heartbeat_timeout
+
+    @workflow.run
+    @override
+    async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
+        report_waits(self._current_wait)
+        # This returns once the saga has committed or rolled back. It calls ``_wait_for_end``, which runs the turns.
+        await self._keep_open()
+        if self._running is not None:
+            # A run that has asked for the saga's end is left to finish, because it still has to return its messages.
+            if self._end is None:
+                self._running.cancel()
+            await uninterrupted(workflow.wait_condition(self._running.done))
+        await self._turns.close()
+        return self._result()
+
+    @override
+    def _record(self, request: ClientRequest) -> None:
+        """Record a request's model decisions. Roll back if the request reaches a workflow that was reset."""
+        super()._record(request)
+        self._requests += 1
+        # A workflow reset does not rewind the checkpoints, and Temporal reapplies the requests after the reset point.
+        if self._end is None and first_reached_after_reset(f"request {self._requests}"):
+            self._stop(
+                RollbackCause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be")
+            )
+
+    @override
+    async def _wait_for_end(self) -> None:
+        """Answer the first message, and further ones for as long as the graph leaves the saga open."""
+        try:
+            await self._take_turn()
+            while not self._is_over():
+                await self._wait_for_next_message()
+                await self._take_turn()
+        finally:
+            self._give_up("the turn has ended")
+
+    async def _wait_for_next_message(self) -> None:
+        """Send the result of the turn that has left the saga open, and prepare for the next turn."""
+        # The run has paused the saga for the time of ``keep_open``, which is now the lease's duration.
+        result = self._result(open_until=workflow.now() + self._lease.duration)
+        # A turn's result has only that turn's usage, messages and verdicts.
+        self._models.usage = {}
+        await self._turns.advance(result, self._lease.duration)
+        self._output = GraphRunOutput()
+        self._earlier_verdicts = len(self._guard.verdicts)
+
+    async def _take_turn(self) -> None:
+        """Start to answer the current message, and wait until it is answered or the saga is over."""
+        self._turns.admit()
+        turn = self._turns.current
+        self._lease.awaits_message = False
+        # As in ``transaction_of``: the files of a later message count as an untrusted read too.
+        self._guard.seen = self._guard.seen.merged(SessionPolicyState(tainted=bool(turn.attachments)))
+        if turn.refusal:
+            raise SagaFailed(RollbackCause(kind=CauseKind.NOT_COMMITTED, message=turn.refusal))
+
+        # The runs have a task of their own, because the last run waits for the commit or rollback that follows here.
+        running = asyncio.create_task(self._answer_turn(turn))
+        self._running = running
+        await workflow.wait_condition(lambda: self._is_over() or running.done())
+
+    async def _answer_turn(self, turn: TurnInput) -> None:
+        """Start one run after another, until the graph has finished or the turn can't continue."""
+        name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
+        run = GraphRunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name)
+        losses = 0
+        while True:
+            try:
+                output = await self._run_graph(run)
+            except ActivityError as error:
+                if await self._held_for_release(error):
+                    # The run has not begun its graph, so the next gets the same input, and this counts as no loss.
+                    continue
+                if isinstance(error.cause, ApplicationError) and error.cause.type == MODEL_OUTAGE:
+                    await self._wait_for_model(error.cause.next_retry_delay)
+                else:
+                    losses += 1
+                    if losses == MAX_LOSSES or _is_final(error):
+                        self._give_up(_why_not_run(error))
+                        return
+                    await self._record_lost_run(error, losses)
+                run = self._from_last_checkpoint(run)
+            else:
+                self._output = output
+                self._outage = None
+                self._held_since = None
+                self._guard.seen = self._guard.seen.merged(output.seen)
+                if output.waits is None:
+                    self._conclude(turn, output)
+                    return
+                run = await self._after_wait(run, output.waits, output.thread.checkpoint)
+
+            if risk := self._client_state.get(RISK):
+                # The next run would call an undeclared tool a second time.
+                self._give_up(for_developer("the run was cut off, and can't continue", str(risk)))
+            # A run that was lost after its commit still gets a successor, which produces the answer.
+            if self._is_over() and not run.has_committed:
+                return
+
+    def _conclude(self, turn: TurnInput, output: GraphRunOutput) -> None:
+        """End the saga after a turn's last run, unless it has ended already or waits for the next message."""
+        if output.is_complete:
+            # If the graph has added no message, ``_result`` adds one in its place.
+            answers = max(len(output.messages), 1)
+            messages_seen = turn.said + 1 + answers  # The 1 is the user's message.
+            self._thread = output.thread.model_copy(update={"messages": messages_seen})
+        if turn.relay is None:
+            # No further message can arrive. If the run has ended the saga, this reason is never used.
+            self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
+
+    async def _held_for_release(self, error: ActivityError) -> bool:
+        """If a worker's code can't continue the run, wait for another release, and return whether to try again.
+
+        The turn waits for as long as it would for an approval. The workflow's memo tells ``doctor`` what is missing.
+        """
+        cause = error.cause
+        if not isinstance(cause, ApplicationError) or cause.type != IncompatibleRelease.__name__:
+            return False
+
+        if self._held_since is None:
+            self._held_since = workflow.now()
+        waited = workflow.now() - self._held_since
+        if waited >= self._start.policy.approval_within:
+            self._give_up(_why_not_run(error))
+            return False
+
+        pause = min(max(waited / 2, _FIRST_HOLD), _LONGEST_HOLD)
+        workflow.upsert_memo({HELD: cause.message})
+        await wait_until(self._is_over, within=pause)
+        workflow.upsert_memo({HELD: ""})
+        return not self._is_over()
+
+    async def _wait_for_model(self, retry_after: timedelta | None) -> None:
+        """Pause before the run that follows an outage of the model."""
+        timeout = self._saga.options.recovery_time
+        if self._outage is None or self._outage.steps != len(self._saga.steps):
+            allowed = timeout_past_pivot(timeout) if self._saga.pivoted else timeout
+            self._outage = _ModelOutage(len(self._saga.steps), workflow.now() + allowed)
+            workflow_logger.warning(
+                "saga %s waits for its model until %s", self._saga.id, as_time(self._outage.deadline)
+            )
+        outage = self._outage
+        pause = retry_after or backoff(outage.retries, timeout)
+        outage.retries += 1
+        self._model_wait = BatchLineWait(message="the model", deadline=outage.deadline)
+        await wait_until(self._is_over, within=min(pause, outage.deadline - workflow.now()), summary="the model")
+        self._model_wait = None
+
+    def _current_wait(self) -> BatchLineWait | None:
+        return self._model_wait or wait_of(self._saga, self._guard.approvals.pending)
+
+    def _waits_for_model(self) -> bool:
+        """Whether an outage of the model in the next run would be waited for."""
+        if self._outage is None:
+            return bool(self._saga.options.recovery_time)
+        return workflow.now() < self._outage.deadline
+
+    async def _record_lost_run(self, error: ActivityError, losses: int) -> None:
+        """Prepare for the run that replaces a lost one."""
+        if isinstance(error.cause, ApplicationError):
+            # The run's worker is alive, but can't reach something, such as the database.
+            await workflow.sleep(_FIRST_PAUSE * 2**losses)
+        if missed_heartbeat(error) and losses > 1:
+            # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
+            longer = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
+            self._heartbeat_timeout = max(self._heartbeat_timeout, longer)
+
+    def _from_last_checkpoint(self, run: GraphRunInput) -> GraphRunInput:
+        """Return the input of the run that continues one which has failed."""
+        has_committed = self._end is not None and self._end.commit
+        return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
+
+    async def _after_wait(self, run: GraphRunInput, waits: RunWaitConditions, checkpoint: str) -> GraphRunInput:
+        """Wait for what has stopped a run, and return the input of the run that continues from its checkpoint."""
+        resume_values = await self._wait_for(waits)
+        # A run whose worker has exited waits for nothing, and no person has been asked.
+        has_waited = waits != RunWaitConditions()
+        return run.model_copy(update={"checkpoint": checkpoint, "answers": resume_values, "has_waited": has_waited})
+
+    async def _run_graph(self, run: GraphRunInput) -> GraphRunOutput:
+        graph = run.turn.graph
+        return await workflow.execute_activity(
+            RUN_GRAPH,
+            run.model_copy(update={"client": self._replace_client(), "waits_for_model": self._waits_for_model()}),
+            result_type=GraphRunOutput,
+            task_queue=graph.run_queue or queue_of_runs(workflow.info().task_queue, graph.name),
+            start_to_close_timeout=_LONGEST_RUN,
+            heartbeat_timeout=self._heartbeat_timeout,
+            # This workflow has to know of each loss: it decides whether the turn can continue, and where.
+            retry_policy=RetryPolicy(maximum_attempts=1),
+            cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+        )
+
+    async def _wait_for(self, waits: RunWaitConditions) -> JsonObject:
+        """Wait until the graph can continue, and return the resume values for its interrupts, if any."""
+        if waits.breakpoint:
+            await self._pass_breakpoint(waits.breakpoint)
+            return {}
+        if waits.questions:
+            return await self._resolve_interrupts(waits.questions)
+
+        def is_any_wait_over() -> bool:
+            open_approvals = [approval.id for approval in self._guard.approvals.pending]
+            if any(approval not in open_approvals for approval in waits.approvals):
+                return True
+            return any(step not in self._saga.pending for step in waits.pending)
+
+        if waits.approvals or waits.pending:
+            await workflow.wait_condition(lambda: self._is_over() or is_any_wait_over())
+        return {}
+
+    async def _resolve_interrupts(self, interrupts: Mapping[str, Sequence[InterruptApprovalArgs]]) -> JsonObject:
+        """Open approval requests for the interrupts, and return the resume value of each interrupt."""
+        if not self._may_ask():
+            return {}
+        # Open all requests before awaiting any, so that people can decide them in any order.
+        decisions: dict[str, list[asyncio.Task[ClosedApproval]]] = {}
+        for key, requests in interrupts.items():
+            decisions[key] = [self._request_approval(request) for request in requests]
+        return {key: await self._resume_value_for(requests, decisions[key]) for key, requests in interrupts.items()}
+
+    def _may_ask(self) -> bool:
+        """Whether a person can answer the graph's interrupts. If not, the turn ends."""
+        if self._turns.current.dry_run:
+            self._give_up("the graph asks a person, and a dry run waits for no answer")
+            return False
+        if self._start.policy.four_eyes and not self._start.principal.user:
+            # Nothing would keep the sender from answering their own run's interrupt.
+            self._give_up("the policy needs an approver other than the user, but the user is unknown")
+            return False
+        return True
+
+    async def _pass_breakpoint(self, stop: StaticBreakpoint) -> None:
+        """Wait until all requests are granted. A graph can't skip one of its calls, so any refusal ends the saga."""
+        # A run may be lost after this breakpoint and before its next checkpoint. Its calls may have been made by then.
+        if stop == self._passed_breakpoint or not self._may_ask():
+            return
+        self._passed_breakpoint = stop
+        for next_decision in workflow.as_completed([self._request_approval(request) for request in stop.questions]):
+            self._end_unless_granted(await next_decision)
+            if self._is_over():
+                return
+
+    def _end_unless_granted(self, decision: ClosedApproval) -> None:
+        if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
+            reason = "no answer came in time" if decision.answer is ApprovalStatus.EXPIRED else "it was not approved"
+            self._end = EndRequest(commit=False, reason=reason)
+
+    def _request_approval(self, request: InterruptApprovalArgs) -> asyncio.Task[ClosedApproval]:
+        """Open an approval request for an interrupt, and return the task that waits for the decision."""
+        state = self._calls.named(f"{INTERRUPT}/{self._approval_requests.asked}")
+        call = ValidatedCall(request.tool.as_tool(), request.args, CallOrigin(self._start.agent))
+        return self._approval_requests.ask(state, call, INTERRUPT).decision
+
+    async def _resume_value_for(
+        self, requests: Sequence[InterruptApprovalArgs], asked: Sequence[Awaitable[ClosedApproval]]
+    ) -> JsonValue:
+        """Wait for the decisions and return the resume value: a person's answer, or LangChain review decisions."""
+        decisions = [await decision for decision in asked]
+        tool_names = [request.tool.options["name"] for request in requests]
+        is_review_of_calls = tool_names != [INTERRUPT]
+        if is_review_of_calls:
+            return {"decisions": [_as_review(decision) for decision in decisions]}
+
+        (decision,) = decisions
+        # A plain interrupt has no value for "no", unlike a review. So a denial or an expiry ends the saga.
+        self._end_unless_granted(decision)
+        # The person's answer is the reason given with the approval: JSON or plain text. No reason means "yes".
+        try:
+            return json.loads(decision.reason or "true")
+        except ValueError:
+            return decision.reason
+
+    def _give_up(self, why: str) -> None:
+        """Start no further run, so that the saga ends as if its client were gone. The first reason is kept."""
+        if not self._gone:
+            self._gone = why
+
+    def _result(self, open_until: datetime | None = None) -> TurnResult:
+        """Build the current turn's result. ``open_until`` is given if the saga stays open for the next message."""
+        turn = self._turns.current
+        report = self._saga.report()
+        is_committed = report.state is SagaState.COMMITTED
+        is_open = open_until is not None
+
+        messages = [*self._output.messages]
+        # A run that was refused before any effect has nothing to undo, so the graph's own answer is enough.
+        is_answer_true = is_committed or is_open or (undid_nothing(report) and bool(messages))
+        if not is_answer_true:
+            messages.append(AIMessage(describe_rollback(report)))
+        if not messages:
+            messages.append(AIMessage(f"The transaction is {report.state}, but the graph gave no answer."))
+
+        if is_open:
+            # The session gets neither the thread nor the spending of an open saga, which may still be rolled back.
+            thread = self._committed_thread
+            session_state = self._guard.seen
+        else:
+            # The next turn must not continue a thread that shows effects which were undone.
+            is_thread_true = is_answer_true or report.state is SagaState.KEPT
+            thread = self._thread if is_thread_true else self._committed_thread
+            session_state = self._guard.session_state()
+
+        return TurnResult(
+            session=turn.session,
+            turn=turn.turn,
+            saga=report,
+            verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
+            plan=tuple(self._dry_run.plan if self._dry_run else ()),
+            usage=self._models.usage,
+            session_state=session_state,
+            thread=thread,
+            no_effect=is_committed and not any(step.may_be_in_effect for step in self._saga.steps),
+            open_until=open_until,
+            messages=messages,
+        )
+
+
+def _is_final(error: ActivityError) -> bool:
+    """Whether a run was cancelled, or has failed in a way that another would too."""
+    cause = error.cause
+    return isinstance(cause, CancelledError) or (isinstance(cause, ApplicationError) and cause.non_retryable)
+
+
+def _why_not_run(error: ActivityError) -> str:
+    """Say why a graph could not be run. Customers see only the reason they can act on: an expired conversation."""
+    cause = error.cause
+    if isinstance(cause, ApplicationError) and cause.message == EXPIRED:
+        return EXPIRED
+    return for_developer("the graph could not be run", as_one_line(str(cause)))
+
+
+def _as_review(decision: ClosedApproval) -> JsonObject:
+    """Convert a decision to the form that LangChain's ``HumanInTheLoopMiddleware`` expects."""
+    if decision.answer is ApprovalStatus.GRANTED:
+        return {"type": "approve"}
+    return {"type": "reject", "message": decision.reason}
+
+
+async def start_saga(
+    turn: TurnInput, saga_id: str, *, request: str = ""
+) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id.
+
+    ``request`` is a digest of what was asked, which the saga's record keeps.
+    """
+    return await workflow.start_child_workflow(
+        GraphTurn.run,
+        turn,
+        id=saga_id,
+        # Only the workers of the graph's application have the graph's undos.
+        task_queue=turn.graph.task_queue,
+        id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+        parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        search_attributes=initial_state(saga_id, turn.options, turn.principal),
+        memo={REQUEST: request} if request else None,
+    )
+
+
+# The turns of one saga: it answers each message, and may wait for the next.
+
+
+class RelayedTurnInbox:
+    """Receives a saga's messages from ``RelayedTurn`` workflows, and signals the results back to them.
+
+    Attributes:
+        current: The turn that is being answered, or was answered last.
+    """
+
+    def __init__(self, saga: SagaExecutor, first: TurnInput) -> None:
+        self.current = first
+        # The newest turn that has arrived. It is not ``current`` until ``advance`` takes it up.
+        self._latest = first
+        self._saga = saga
+        self._awaits_message = False
+        workflow.set_signal_handler(NEXT_MESSAGE, self._receive)
+
+    def _receive(self, turn: TurnInput | None) -> None:
+        # With None, a relayed turn only tests whether this workflow still accepts signals.
+        if turn is not None and turn.turn > self._latest.turn:
+            self._latest = turn
+
+    def admit(self) -> None:
+        """Record the current message. Raises ``SagaFailed`` if it is not from the saga's user."""
+        if self.current.principal != self._saga.principal:
+            raise SagaFailed(RollbackCause(kind=CauseKind.POLICY, message="another user continued the conversation"))
+        if self.current.principal.user is not None:
+            self._saga.journal.record_message(self.current.text, by=self.current.principal.user)
+
+    async def advance(self, result: BaseModel, within: timedelta) -> None:
+        """Answer the current turn, and wait for the next. Raises ``SagaFailed`` if none comes."""
+        deadline = workflow.now() + within
+        self._awaits_message = True
+        await self._answer(result)
+        self._saga.check_open()
+
+        arrived = await wait_until(lambda: self._latest is not self.current, within=within, summary="the next message")
+        if not arrived:
+            raise SagaFailed(RollbackCause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}"))
+        self.current = self._latest
+        self._awaits_message = False
+
+    async def close(self) -> None:
+        """Report the saga's end to the relayed turn that waits for it."""
+        if self._awaits_message:
+            # The saga has ended between two turns, so no turn's result will tell the conversation.
+            await _signal(self.current.session, SETTLED, self._saga.report())
+        await self._answer(None)
+
+    async def _answer(self, result: BaseModel | None) -> None:
+        # A message that has arrived just as the saga ended never became ``current``, but its turn waits for a signal.
+        relay = self._latest.relay
+        if relay is not None:
+            await _signal(relay.turn, ANSWERED, result)
+
+
+async def _signal(workflow_id: str | None, name: str, value: object) -> None:
+    if workflow_id is not None:
+        # The receiving workflow may have ended.
+        with suppress(FailureError):
+            await uninterrupted(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
+
+
+# The model usage of a saga, read from its history, which includes running and terminated sagas.
+
+
+class _ClientRequestFields(BaseModel):
+    """The relevant part of a graph's request to its saga."""
+
+    decisions: tuple[ClientDecision, ...] = ()
+
+
+async def usage_in(client: Client, saga_id: str) -> dict[str, ModelUsage]:
+    """Sum a saga's model usage by model, from its newest run's history; empty if the workflow does not exist."""
+    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    if not history:
+        return {}
+
+    # Several requests may carry the same decision, which must count once.
+    decisions: dict[str, ModelDecision] = {}
+    for event in history.events:
+        for decision in await _model_decisions_in(client, event):
+            decisions[decision.id] = decision
+
+    usage: dict[str, ModelUsage] = {}
+    for decision in decisions.values():
+        usage[decision.model] = usage.get(decision.model, ModelUsage()).plus(decision.usage)
+    return usage
+
+
+async def _model_decisions_in(client: Client, event: HistoryEvent) -> list[ModelDecision]:
+    # An event is at most one of these two kinds. Protobuf returns empty values for the other.
+    update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+    signal = event.workflow_execution_signaled_event_attributes
+    if update.name not in _WITH_DECISIONS and signal.signal_name not in _WITH_DECISIONS:
+        return []
+    payloads = [*update.args.payloads, *signal.input.payloads]
+    (sent,) = await client.data_converter.decode(payloads, [_ClientRequestFields])
+    return [decision for decision in sent.decisions if isinstance(decision, ModelDecision)]

@@ -1,1 +1,0 @@
-"""Follows LangGraph runs: their tasks, their checkpoints, and how they end."""

@@ -1,0 +1,241 @@
+"""Approvals as interrupts: in the format of LangChain's human-in-the-loop middleware, or as a sentence.
+
+LangGraph matches resume values to a task's ``interrupt()`` calls by order. That is not safe for approvals: a node that
+is retried, or whose calls run in parallel, asks in a different order, so the approval to pay Ada could be used to pay
+Bob.
+
+So approvals don't use ``interrupt()``. Each is an interrupt whose id is derived from the approval's id and the digest
+of its call. A resumed run takes the decisions from its input, and passes each to the call that requested it.
+
+Many chat servers show an interrupt's value as text, and resume it with whatever their user writes next::
+
+    May I call refund(order='A1')? This can't be undone. Please answer yes or no.
+    > what does it cost?        approves nothing: the call asks again
+    > yes                       approves this call
+
+A plain yes names no call, so a thread must list only the request that it would approve. A run therefore raises one text
+approval at a time, and the next run removes that interrupt from the thread before it starts.
+"""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Literal, Self, cast
+
+from langgraph.types import Command, Interrupt
+from pydantic import BaseModel, Field
+
+from countermand.agents.langgraph.internals import names_interrupts, new_interrupt
+from countermand.agents.langgraph.task_positions import CALLED, TaskPosition, first_difference
+from countermand.saga.model.conflicts import in_words
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.tool_descriptor import NO_UNDO
+from countermand.saga.model.types import FrozenModel, JsonObject
+
+REPEAT = "repeat"
+"""The rule by which a call is refused, or needs an approval, because it may repeat an effect that was not undone."""
+
+
+ApprovalForm = Literal["structured", "text", "inbox"]
+
+_ID_PREFIX = "a9940ba1ca11"
+"""Tells the ids of approvals from those of the application's own interrupts, which are hashes."""
+
+_ID_LENGTH = 32
+
+_PLAIN_ANSWERS: dict[str, Literal["approve", "reject"]] = {
+    "yes": "approve",
+    "y": "approve",
+    "no": "reject",
+    "n": "reject",
+}
+
+
+class EditedToolCall(BaseModel):
+    """A call as a person has edited it."""
+
+    name: str
+    args: JsonObject
+
+
+class EditDecision(BaseModel):
+    """A person's decision to run the call with other arguments."""
+
+    type: Literal["edit"]
+    edited_action: EditedToolCall
+
+    def unwritten(self, args: JsonObject) -> tuple[str, ...]:
+        """Name the arguments of the resulting call whose values the person has not written, such as defaults."""
+        written = self.edited_action.args
+        return tuple(name for name, value in args.items() if written.get(name) != value)
+
+
+class ReviewDecision(BaseModel):
+    """A person's approval or rejection of a call. The model reads the ``message`` of a rejection."""
+
+    type: Literal["approve", "reject"]
+    message: str = ""
+
+
+class ApprovalResponse(BaseModel):
+    """The value with which an application resumes a run that has asked for an approval."""
+
+    decisions: Annotated[list[ReviewDecision | EditDecision], Field(min_length=1, max_length=1)]
+
+
+class ApprovalRequestRef(FrozenModel):
+    """Identifies a request for approval: by its ``id``, and the ``digest`` of the call that it shows."""
+
+    id: str
+    digest: str
+
+    @classmethod
+    def about(cls, approval: ApprovalRequest) -> Self:
+        """Create the reference to an approval request."""
+        return cls(id=approval.id, digest=approval.digest)
+
+    @property
+    def interrupt_id(self) -> str:
+        """The id of its interrupt, with the 32 hexadecimal digits that LangGraph expects."""
+        digits = hashlib.sha256(f"{self.id} {self.digest}".encode()).hexdigest()
+        return (_ID_PREFIX + digits)[:_ID_LENGTH]
+
+
+class AnsweredApproval(FrozenModel):
+    """A person's decision, with the approval request that it applies to."""
+
+    question: ApprovalRequestRef
+    decision: ReviewDecision | EditDecision
+
+
+@dataclass
+class TextApprovalPrompt:
+    """A run's current text approval, and the positions of the tasks that raised it."""
+
+    interrupt: Interrupt
+    raised_at: list[TaskPosition] = field(default_factory=list[TaskPosition])
+
+    def raise_at(self, position: TaskPosition) -> tuple[Interrupt, ...]:
+        """Return the interrupts with which a call at this position pauses its task: the prompt, or none.
+
+        A graph lists the interrupts of all its parallel tasks, so only the first of them may raise the prompt. Within a
+        task, only one of several errors propagates, so every call of that task must raise it.
+        """
+        if any(_are_in_parallel_tasks(position, earlier) for earlier in self.raised_at):
+            return ()
+        self.raised_at.append(position)
+        return (self.interrupt,)
+
+
+def _are_in_parallel_tasks(one: TaskPosition, other: TaskPosition) -> bool:
+    """Whether two positions first differ in their tasks within one graph. A ``@task`` counts as part of its caller."""
+    apart = first_difference(one, other)
+    if apart is None:
+        return False
+    own, theirs = apart
+    return own.graph == theirs.graph and own.graph != CALLED
+
+
+def is_approval(interrupt: Interrupt) -> bool:
+    """Whether an interrupt asks for an approval, and is not the application's own."""
+    return interrupt.id.startswith(_ID_PREFIX)
+
+
+def is_text_approval(interrupt: Interrupt) -> bool:
+    """Whether an interrupt asks for an approval that a plain yes can give."""
+    return is_approval(interrupt) and isinstance(interrupt.value, str)
+
+
+def interrupt_for(approval: ApprovalRequest) -> Interrupt:
+    """The interrupt that asks a person for an approval."""
+    request_ref = ApprovalRequestRef.about(approval)
+    request = {
+        "action_requests": [{"name": approval.tool, "args": approval.args, "description": _describe(approval)}],
+        "review_configs": [{"action_name": approval.tool, "allowed_decisions": ["approve", "edit", "reject"]}],
+        "approval": request_ref.model_dump(),
+    }
+    return new_interrupt(request, request_ref.interrupt_id, ApprovalResponse)
+
+
+def text_interrupt_for(approval: ApprovalRequest) -> Interrupt:
+    """The interrupt that asks for an approval in sentences, which a customer may read."""
+    # In its ``repr``, no argument can add lines that look like ours.
+    sentences = [f"May I call {approval.tool}({in_words(approval.args)})?", *_warnings(approval)]
+    if approval.undo == NO_UNDO:
+        sentences.append("This can't be undone.")
+    if approval.requester:
+        # The policy has ``four_eyes``, so the user who has asked for the call can't approve it.
+        sentences.append("Another person has to approve it. Answer yes once they have, or no to withdraw it.")
+    else:
+        sentences.append("Please answer yes or no.")
+    return Interrupt(" ".join(sentences), ApprovalRequestRef.about(approval).interrupt_id)
+
+
+def addressed(command: "Command[Any]", pending: Sequence[Interrupt]) -> "Command[Any]":
+    """Turn ``Command(resume=answer)`` into ``Command(resume={interrupt.id: answer})``.
+
+    Without the id, LangGraph would give the answer to whichever ``interrupt()`` comes next.
+
+    Raises:
+        ValueError: Several interrupts are ``pending``, so that the answer could be meant for any; or none is.
+    """
+    if command.resume is None or names_interrupts(command):
+        # The command has no answer, or has the ids already.
+        return command
+    if not pending:
+        raise ValueError("the run's question has been answered already: send a new message, or None to continue it")
+    if len(pending) > 1:
+        raise ValueError(
+            f"the run waits for {len(pending)} answers: name the one that this is, as in "
+            "Command(resume={interrupt.id: answer})"
+        )
+    return replace(command, resume={pending[0].id: command.resume})
+
+
+def decisions_in(command: "Command[Any]", pending: Sequence[Interrupt]) -> dict[str, ReviewDecision | EditDecision]:
+    """The decisions that a command has about the approvals among the ``pending`` interrupts, by their ids.
+
+    Raises:
+        ValidationError: A resume value is neither an ``ApprovalResponse`` nor a string for a text approval.
+    """
+    if not names_interrupts(command):
+        return {}
+    answers = cast("dict[str, object]", command.resume)
+    decisions: dict[str, ReviewDecision | EditDecision] = {}
+    for interrupt in pending:
+        if not is_approval(interrupt) or interrupt.id not in answers:
+            continue
+        if decision := _as_decision(answers[interrupt.id], interrupt):
+            decisions[interrupt.id] = decision
+    return decisions
+
+
+def _as_decision(answer: object, interrupt: Interrupt) -> ReviewDecision | EditDecision | None:
+    """Read the answer to an approval. A text that is not a plain yes or no decides nothing, so the call asks again."""
+    if is_text_approval(interrupt) and isinstance(answer, str):
+        verdict = _PLAIN_ANSWERS.get(answer.strip().rstrip(".!").casefold())
+        return ReviewDecision(type=verdict) if verdict else None
+    return ApprovalResponse.model_validate(answer).decisions[0]
+
+
+def _describe(approval: ApprovalRequest) -> str:
+    """The text that a reviewer sees with a structured approval."""
+    sentences = [f"Approval {approval.id} ({approval.rule}).", *_warnings(approval)]
+    if approval.requester:
+        sentences.append(f"Another person than {approval.requester} must approve it in the inbox.")
+    return " ".join([*sentences, f"Undo: {approval.undo}"])
+
+
+def _warnings(approval: ApprovalRequest) -> list[str]:
+    """What a person should know before they approve a call."""
+    sentences: list[str] = []
+    if approval.rule == REPEAT:
+        sentences.append("It may repeat an earlier call of this conversation, which remains in effect.")
+    # Each origin says from which untrusted text a sensitive argument comes.
+    sentences += [f"{origin}." for origin in approval.origins]
+    if approval.current:
+        # These are the values that the call would overwrite.
+        sentences.append(f"The current values are {in_words(approval.current)}.")
+    if approval.cost:
+        sentences.append(f"It costs {approval.cost}.")
+    return sentences

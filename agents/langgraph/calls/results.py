@@ -1,0 +1,152 @@
+"""Converts a saga's reply into what the tool itself would have returned or raised.
+
+Plain code calls a tool as a function, and gets its value or its exception. A model's call has an id, and gets something
+that becomes a ``ToolMessage``; for a refusal, an error message. A tool with the ``response_format``
+``content_and_artifact`` returns a pair in both cases.
+
+A tool that ``runs_on_worker`` always has its result from the record.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import cast
+
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import ToolException
+
+from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult
+from countermand.agents.langgraph.internals import is_pause
+from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.exception_formatting import without_detail
+from countermand.saga.model.lock_names import ALREADY_DONE
+from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.pending import Queued
+from countermand.saga.model.serialization import load
+from countermand.saga.model.toolset import runs_on_worker
+from countermand.saga.model.types import JsonObject
+from countermand.saga.workflows.messages import SagaReply
+from countermand.tools.adapters.result_serialization import UntypedResult, as_json, as_plain, is_lost
+from countermand.tools.adapters.saga_tool import ToolInvocation, message_in, text_of
+
+_RESULT_LOST = "The call has succeeded, but its response was lost. Do not repeat it."
+"""What a model reads in place of a lost result. The object that was found may have text that it must not trust."""
+
+
+def restored(invocation: ToolInvocation, recorded: JsonObject, *, dry_run: bool, by_model: bool) -> object:
+    """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
+    definition = invocation.tool.definition
+    call_id = invocation.call_id
+    # A dry run makes up the result of each call.
+    if dry_run:
+        return _simulated(invocation, recorded)
+    if definition.tool.outbox:
+        # A queued call has not run yet, and so has no result of the tool's own type.
+        return _as_content(invocation, recorded if call_id else Queued())
+    if by_model and is_lost(recorded):
+        return _as_content(invocation, _RESULT_LOST)
+    if call_id and runs_on_worker(definition.tool) and definition.tool.result is not UntypedResult:
+        # The record is the JSON of the result's pydantic model, which is all that a language model needs.
+        return recorded
+
+    result = definition.results.restore(load(definition.tool.result, recorded))
+    message = message_in(result)
+    if message and call_id:
+        # A model that was asked again has given the call another id.
+        message.tool_call_id = call_id
+    if _returns_pair(invocation) and isinstance(result, list | tuple):
+        # JSON may have turned the pair into a list.
+        return tuple(cast("Sequence[object]", result))
+    # If a probe has supplied the result, it may have returned the content without an artifact.
+    return _as_content(invocation, result)
+
+
+def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, *, warning: str) -> object:
+    """Report a refusal: to plain code as the tool raised or returned it, and to a model as an error message.
+
+    Args:
+        invocation: The call.
+        attempt: What the tool's code did, if it ran.
+        error: The refusal in the saga's words.
+        warning: A text to add for a model.
+    """
+    call_id = invocation.call_id
+    if call_id is None and attempt.refused:
+        return attempt.refused[0]
+    # The tool's own ``interrupt()`` has to reach the graph, also from a model's call.
+    if call_id is None or is_pause(attempt.raised):
+        raise attempt.raised or ToolRefused(error)
+
+    message = message_in(attempt.refused[0]) if attempt.refused else None
+    if message:
+        # The tool has built its own message, perhaps within a ``Command``. We keep that, and only amend it.
+        message.content = masked_refusal(message.text) + warning
+        message.status = "error"
+        return attempt.refused[0]
+    text = masked_refusal(without_detail(_text_of_refusal(invocation, attempt, error))) + warning
+    return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
+
+
+def of_inner_call(invocation: ToolInvocation, attempt: ToolAttemptResult, reply: SagaReply) -> object:
+    """Give a composite tool its call's recorded result, which is the same on every repeat. Raises ``ToolRefused``."""
+    if reply.result is None:
+        if attempt.raised and is_pause(attempt.raised):
+            raise attempt.raised
+        raise ToolRefused(masked_refusal(without_detail(reply.error)))
+
+    if is_lost(reply.result):
+        return _as_content(invocation, _RESULT_LOST)
+    result = as_json(as_plain(UntypedResult.model_validate(reply.result)))
+    match result:
+        case [content, _artifact] if _returns_pair(invocation):
+            # A model must not read the artifact.
+            return content, None
+        case _:
+            return _as_content(invocation, result)
+
+
+def with_repeat_note(invocation: ToolInvocation, result: object) -> object:
+    """Tell a model that a result is that of an earlier call, as with ``once_per``."""
+    text = text_of(result) + ALREADY_DONE
+    if message := message_in(result):
+        message.content = text
+        return result
+    if _returns_pair(invocation):
+        return text, cast("Sequence[object]", result)[1]
+    return text
+
+
+def _text_of_refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str) -> str:
+    """The text that a model gets for a refusal: the tool's own words if there are any, or else the saga's ``error``."""
+    if isinstance(attempt.raised, ToolException):
+        # LangChain would apply the tool's ``handle_tool_error``: a function or a text. A bool has no words of its own.
+        handler = invocation.tool.handle_tool_error
+        if callable(handler):
+            return text_of(handler(attempt.raised))
+        if isinstance(handler, str):
+            return handler
+    if isinstance(attempt.meaning, ToolRefused):
+        # The tool has raised an error that counts as a refusal.
+        return str(attempt.meaning)
+    if attempt.refused:
+        return text_of(attempt.refused[0])
+    return error
+
+
+def _simulated(invocation: ToolInvocation, recorded: JsonObject) -> object:
+    """The result of a dry run's call. Plain code gets the tool's own type, if that accepts made-up values."""
+    if _returns_pair(invocation):
+        return recorded, None
+    if not invocation.call_id:
+        definition = invocation.tool.definition
+        with suppress(ToolError, ValueError):
+            return definition.results.restore(load(definition.tool.result, recorded))
+    return as_plain(UntypedResult.model_validate(recorded))
+
+
+def _returns_pair(invocation: ToolInvocation) -> bool:
+    return invocation.tool.response_format == "content_and_artifact"
+
+
+def _as_content(invocation: ToolInvocation, content: object) -> object:
+    """Give a value the shape that LangChain expects of the tool: with an empty artifact, if the tool returns pairs."""
+    return (content, None) if _returns_pair(invocation) else content

@@ -1,0 +1,672 @@
+"""Takes one call of a declared tool through its saga, and gives the caller what the tool would have given it.
+
+A call may be sent more than once before it has its outcome::
+
+    send pay(900)    the reply asks for an approval     the run is interrupted, or the call waits for the inbox
+    send pay(900)    the reply says "pending"           the call waits for its provider
+    send pay(900)    the reply has the result           the caller gets it
+
+During a request, the saga hands each attempt back to the caller, where the tool's code runs (``tool_runner.py``).
+"""
+
+import uuid
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from langgraph.errors import GraphInterrupt
+from langgraph.types import Interrupt
+
+from countermand.agents.langgraph.approvals import (
+    REPEAT,
+    AnsweredApproval,
+    ApprovalRequestRef,
+    EditDecision,
+    ReviewDecision,
+    TextApprovalPrompt,
+    interrupt_for,
+    text_interrupt_for,
+)
+from countermand.agents.langgraph.calls import results
+from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
+from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult, ToolRunner
+from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolTraits
+from countermand.agents.langgraph.deduplication.refused_calls import allows_corrections, correctable_by, digests_of_ids
+from countermand.agents.langgraph.deduplication.suspected_duplicates import check_not_duplicate
+from countermand.agents.langgraph.internals import is_pause, skip_resume_values
+from countermand.agents.langgraph.task_positions import CALLED
+from countermand.agents.langgraph.tool_arguments import (
+    edited,
+    injected_by_caller,
+    parameters_of,
+    recorded_arguments,
+    state_read_by,
+    without_defaults,
+)
+from countermand.agents.langgraph.transaction.rollback_notices import describe_call
+from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
+from countermand.agents.langgraph.transaction.transaction import Transaction, logger
+from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
+from countermand.saga.model.errors import (
+    CountermandError,
+    NoTransaction,
+    PolicyRefused,
+    ToolError,
+    ToolRefused,
+)
+from countermand.saga.model.lock_names import lock_names
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
+from countermand.saga.model.tool_descriptor import describe
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import Toolset, runs_on_worker, tools_of
+from countermand.saga.model.types import EffectKind, JsonObject
+from countermand.saga.pipeline.spans import traceparent_of
+from countermand.saga.policy.ownership import returned_kinds
+from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaReply
+from countermand.tools import name_index
+from countermand.tools.adapters.saga_tool import ToolInvocation
+
+_LONGEST_BLOCK = timedelta(hours=1)
+"""A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
+
+_FIRST_PAUSE = 0.1
+_LONGEST_PAUSE = 5.0
+"""Seconds between two queries of a pending step. The pause grows from the first value to the second."""
+
+
+class StepCall:
+    """One tool call on its way through the saga.
+
+    The caller waits for ``run`` within ``entered``, and then takes the ``result``.
+
+    Args:
+        transaction: The transaction in which the call is made.
+        task: The task that makes it.
+        invocation: The tool, and the arguments as its code gets them.
+        args: The arguments that the model or the code has chosen, as JSON.
+        excused: Whether a refusal is left to the caller, and rolls nothing back.
+
+    Raises:
+        ToolRefused: The call comes from a ``@task`` whose caller has failed.
+    """
+
+    def __init__(
+        self,
+        transaction: Transaction,
+        task: TaskContext,
+        invocation: ToolInvocation,
+        args: JsonObject,
+        *,
+        excused: bool,
+    ) -> None:
+        transaction.check_open()
+        if task.is_left_over:
+            refusal = f"{invocation.tool.name} was not called, because the code that has started its task has failed"
+            given = without_defaults(invocation.tool.declaration, args)
+            transaction.call_log.add_left_over(task.position, invocation.tool.name, given, refusal)
+            raise ToolRefused(refusal)
+
+        self._transaction = transaction
+        self._task = task
+        self._invocation = invocation
+        self._tool = invocation.tool.declaration
+        self._is_read = self._tool.effect is EffectKind.READ
+        self._outer = task.composite_call_of(invocation)
+        self._agent = agent_in(invocation.config.get("metadata") or {})
+
+        # A hand-written tool node passes on no call id. The model's last message then shows that it has asked.
+        has_call_id = invocation.call_id is not None
+        calls_in_message = task.calls_of(self._tool.name)
+        is_inner = self._outer is not None
+        self._by_model = has_call_id or is_inner or calls_in_message > 0
+        is_in_subgraph = len(task.position) > 1 and task.position[-1].graph != CALLED
+        self._site = CallSite(
+            task.position,
+            # If the message has only one call of the tool, a second call from that node is the node's own retry.
+            by_model=has_call_id or is_inner or calls_in_message > 1,
+            is_inner=is_inner,
+            only_call=task.only_call == self._tool.name,
+            job=task.job() if self._by_model and is_in_subgraph else "",
+            injected=injected_by_caller(invocation),
+            messages=task.messages,
+        )
+        self._record = transaction.call_log.enter(self._site, self._tool.name, without_defaults(self._tool, args))
+        # A new record has no description until ``_describe`` runs.
+        self._is_repeat = bool(self._record.description)
+        # A repeat shares the record, and gives it a later ``made``. ``_is_latest`` notices that.
+        self._made = self._record.made
+        self._describe(self._record, args, excused=excused)
+
+        # If a runnable around the call fails, its retry or its fallback may claim the call.
+        enclosing_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
+        task.on_failure.append((enclosing_run, self._record.abandon))
+        self._code = ToolRunner(transaction, invocation)
+        self._reply = SagaReply()
+
+    def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
+        """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
+        declared = self._invocation.tool.definition.declared
+        traits = ToolTraits(
+            parameters=parameters_of(self._tool),
+            alternatives=frozenset(declared.alternatives or ()),
+            uses_outbox=self._tool.outbox,
+            # ``once_per`` takes a lock on its action.
+            takes_locks=bool(self._tool.locks or self._tool.once_per),
+            is_shared=self._transaction.is_shared(self._tool.name),
+            is_shadowed=self._transaction.graph_tools.is_shadowed(self._tool),
+        )
+        record.bind_tool(traits, self._site)
+        # The result of an inner call reaches its model within the result of the outer one.
+        record.add_id((self._outer or self._invocation).call_id)
+        record.apply_rollback_option(may_be_refused=excused)
+        record.describe(describe_call(self._tool.name, args), digests_of_ids([self._tool], args))
+        if self._by_model and not self._is_repeat and allows_corrections(self._tool, declared):
+            record.correct(correctable_by(record, self._site, self._transaction.call_log.records))
+
+    @contextmanager
+    def entered(self) -> Generator[None]:
+        """Surround the caller's wait for ``run``: check that the call can be made, and record its outcome."""
+        record = self._record
+        try:
+            if not self._is_read:
+                record.check_state(state_read_by(self._invocation) | self._site.injected)
+            # If an earlier saga has the result, this transaction needs neither the tool nor its undo.
+            if not record.committed_in:
+                self._transaction.prepare(self._invocation.tool.definition)
+            yield
+            self._record_reply()
+        except Exception as error:
+            # A tool's own errors arrive in the reply. This one is ours, and must count even if the graph handles it.
+            if not is_pause(error):
+                self._transaction.fail(error)
+            raise
+        except BaseException:
+            # The caller was cancelled, but the effect may still land. Only a repeat of the call can account for it.
+            record.expect_effect()
+            if self._is_latest:
+                record.abandon()
+            raise
+        finally:
+            if self._is_latest:
+                record.finish()
+            if self._is_read or self._reply.repeated:
+                # The run need not account for a read, nor for a ``once_per`` call that got an earlier call's result.
+                record.supersede()
+
+    def _record_reply(self) -> None:
+        """Record the saga's final reply in the call log."""
+        record = self._record
+        # The saga reports a tool's own ``interrupt()`` as a refusal, but the resumed run makes the call again.
+        refusal = "" if is_pause(self._code.last.raised) else self._reply.error
+        record.record_reply(
+            has_result=self._reply.result is not None, refusal=refusal, has_invalid_id=self._reply.invalid_id
+        )
+
+        if record.done or record.replays_refusal(self._site):
+            self._skip_consumed_resume_values()
+
+    def _skip_consumed_resume_values(self) -> None:
+        """On a repeat the tool doesn't run, so skip the resume values that it consumed the first time.
+
+        Say the tool asked "window or aisle?" when it first ran, and its node asks "pay now?" afterwards. LangGraph
+        hands out a task's resume values in order, so the node's ``interrupt()`` would now get "window".
+        """
+        record = self._record
+        if record.identity in self._task.finished:
+            # A middleware repeats the call within one execution of the task, which already consumed those values.
+            return
+        self._task.finished.add(record.identity)
+        has_interrupted = bool(self._code.resume_values.indexes)
+        if record.interrupts and not has_interrupted:
+            record.record_interrupts(skip_resume_values(record.interrupts))
+
+    @property
+    def _is_latest(self) -> bool:
+        """Whether no repeat has claimed the call. After a node's timeout, its retry may come before this one ends."""
+        return self._record.made is self._made
+
+    async def run(self, caller: WaitingCaller) -> None:
+        """Send the call until it no longer waits for an approval or for its provider. Runs on the engine's loop."""
+        transaction = self._transaction
+        record = self._record
+        if record.replays_refusal(self._site):
+            self._reply = SagaReply(error=record.refusal, invalid_id=record.has_invalid_id)
+            return
+        if record.committed_in:
+            # The run is a replay or a fork, and an earlier saga has made this call.
+            self._reply = await transaction.saga(record.committed_in).result(record.identity)
+            return
+        if transaction.original_outcome is not None:
+            # The run repeats a request with an idempotency key.
+            self._reply = transaction.original_outcome.reply_to(self._tool, recorded_arguments(self._invocation))
+            return
+
+        await transaction.mark_threads(caller)
+        await transaction.engine.client()
+        while not caller.left:
+            reply = await self._send_or_refuse(caller)
+            self._reply = reply
+            if reply.pending is not None:
+                record.expect_effect()
+                await self._await_pending(reply.pending, caller)
+            elif reply.approval is not None:
+                await self._request_approval(reply.approval, caller)
+            else:
+                return
+
+    def result(self) -> object:
+        """Turn the saga's reply into what the tool itself would have returned or raised, and show it in the stream."""
+        transaction = self._transaction
+        reply = self._reply
+        attempt = self._code.last
+        # Progress events are about effects. A call whose tool has raised ``interrupt()`` has no outcome yet.
+        if not self._is_read and not is_pause(attempt.raised):
+            event = {"countermand": "step", "saga": transaction.saga_client.id, "tool": self._tool.name}
+            transaction.show({**event, "call": self._record.description, "outcome": self._outcome()})
+
+        if reply.ended is not None:
+            self._stop_run(reply.ended.report.state)
+        if self._outer:
+            return results.of_inner_call(self._invocation, attempt, reply)
+        if reply.result is None:
+            return results.refusal(self._invocation, attempt, reply.error, warning=self._warning())
+        if attempt.returned:
+            # The code has run in this process, so the caller gets the original object, and not a copy from its record.
+            return attempt.returned[0]
+        try:
+            return results.restored(
+                self._invocation, reply.result, dry_run=transaction.options.dry_run, by_model=self._by_model
+            )
+        except ToolError as error:
+            # The call had its effect. A graph that handles this error would take it for failed, and make another.
+            transaction.fail(error)
+            raise
+
+    def for_caller(self, result: object) -> object:
+        """Add a note for the model to a result that comes from an earlier call, as with ``once_per``."""
+        if self._reply.repeated and self._invocation.call_id is not None:
+            return results.with_repeat_note(self._invocation, result)
+        return result
+
+    def _outcome(self) -> str:
+        """The call's outcome, for the run's progress events."""
+        if self._reply.result is None:
+            return "failed"
+        if self._transaction.options.dry_run:
+            return "planned"
+        return "queued" if self._tool.outbox else "done"
+
+    def _stop_run(self, state: SagaState) -> None:
+        """Raise, because the saga has ended in this state while the run is still making calls."""
+        transaction = self._transaction
+        if state is SagaState.COMMITTED:
+            transaction.fail(
+                CountermandError(f"another run of this thread has committed saga {transaction.saga_client.id}")
+            )
+        else:
+            # The tool's own error, if it has raised one, becomes the cause of ``SagaRolledBack``.
+            transaction.fail(self._code.last.raised)
+        # This raises in both cases.
+        transaction.check_open()
+
+    async def _send_or_refuse(self, caller: WaitingCaller) -> SagaReply:
+        """Return the saga's reply, or this process's own refusal, which the saga only logs."""
+        try:
+            await self._await_siblings()
+            return await self._send_when_admitted(caller)
+        except PolicyRefused as refusal:
+            self._transaction.decisions.add_refusal(self._tool.name, self._invocation.chosen, refusal.rule)
+            if refusal.rule == "schema":
+                self._record.invalidate_arguments()
+            return SagaReply(error=f"{self._tool.name}: {refusal}")
+
+    async def _await_siblings(self) -> None:
+        """Wait for the calls of the same message that come first. Raises as ``ParallelCallOrder.await_turn``."""
+        # An inner effect waits in the slot of its outer call.
+        run = self._outer if self._outer and not self._is_read else self._invocation.run_manager
+        slot = self._task.slots.get(run.run_id) if run else None
+        # A message's only call has no slot. A repeat of a call that is done has no new effect to put in order.
+        if slot is not None and not self._record.done:
+            await slot.siblings.await_turn(slot.call, self._tool, is_repeat=self._is_repeat)
+
+    async def _send_when_admitted(self, caller: WaitingCaller) -> SagaReply:
+        """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""
+        engine = self._transaction.engine
+        saga_client = self._transaction.saga_client
+        lock_timeout = self._tool.execution.lock_timeout
+        async with engine.lock_queues.turn(
+            self._queued_locks(), lock_timeout, is_new=not saga_client.started
+        ) as ticket:
+            async with saga_client.admitted(waited=ticket.waited):
+                if caller.left:
+                    raise CallerCancelled
+                reply = await self._send(caller, stalled=ticket.stalled)
+            # A tool that ran and refused also acquired its locks, so the queue made progress.
+            tool_has_refused = bool(self._code.last.raised or self._code.last.refused)
+            ticket.has_got_locks = reply.result is not None or tool_has_refused
+        return reply
+
+    def _queued_locks(self) -> tuple[str, ...]:
+        """The names of the locks for which the call waits in this process, before it goes to the saga."""
+        transaction = self._transaction
+        # A repeat of a call that is done only fetches its result, and a dry run only simulates the call.
+        if not self._tool.locks or self._record.done or transaction.options.dry_run:
+            return ()
+        if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
+            # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock tables can see.
+            return ()
+        return lock_names(self._tool.locks, recorded_arguments(self._invocation))
+
+    async def _send(self, caller: WaitingCaller, *, stalled: timedelta) -> SagaReply:
+        """Send one request. Raises ``PolicyRefused`` for what only this process can judge.
+
+        ``stalled`` is the part of the tool's ``lock_timeout`` that the call has used up in this process's queues.
+        """
+        transaction = self._transaction
+        record = self._record
+        if transaction.is_finished:
+            # The run has ended while this call was waiting for its turn.
+            raise NoTransaction(self._tool.name)
+
+        invocation = self._with_edits()
+        args = recorded_arguments(invocation, dry_run=transaction.options.dry_run)
+        if invocation is not self._invocation:
+            record.record_edit(record.fingerprint)
+            record.record_arguments(without_defaults(self._tool, args), describe_call(self._tool.name, args))
+        self._check_may_be_made(args)
+        request = await self._request(args, caller, stalled=stalled)
+
+        self._code.last = ToolAttemptResult()
+        dispatcher = AttemptDispatcher(
+            transaction.engine.activities,
+            invocation.tool.definition,
+            self._code.context,
+            caller,
+            partial(self._code.job, invocation),
+        )
+        with transaction.call_log.sending() as state_delta:
+            call = transaction.saga_client.call(
+                request.model_copy(update={"notes": state_delta}), dispatcher, transaction.decisions
+            )
+            # If the tool fails, the saga may recover or roll back before it replies.
+            reply = await transaction.showing_progress(call, caller, is_delayed=lambda: dispatcher.is_delayed)
+
+        if self._code.resume_values.indexes:
+            # The tool called ``interrupt()``. A repeat doesn't run the tool, and must skip its resume values.
+            record.record_interrupts(len(self._code.resume_values.indexes))
+        return reply
+
+    def _with_edits(self) -> ToolInvocation:
+        """The call with the arguments that a reviewer has put in place of the model's. Raises ``PolicyRefused``."""
+        invocation = self._invocation
+        for answer in self._record.approval.answers:
+            if isinstance(answer.decision, EditDecision):
+                invocation = edited(invocation, answer.decision)
+        return invocation
+
+    def _check_may_be_made(self, args: JsonObject) -> None:
+        """Apply the rules that need the call log or the thread, and so run locally. Raises ``PolicyRefused``."""
+        transaction = self._transaction
+        record = self._record
+        # An earlier saga of the thread may have made this very call, and failed to undo it.
+        if refusal := transaction.residual_effects.why_not(self._tool.name, args):
+            if transaction.options.is_strict:
+                # An abort is final. A mere refusal would stop counting if a later call replaced this one.
+                transaction.call_log.requested_outcome.abort(refusal)
+            raise PolicyRefused(REPEAT, refusal)
+
+        # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
+        record.prepare_to_send(is_pivot=self._tool.effect is EffectKind.IRREVERSIBLE and not self._tool.outbox)
+        if record.done:
+            # A repeat only gets its earlier result.
+            return
+        if transaction.call_log.requested_outcome.abort_reason and not self._is_read:
+            raise PolicyRefused("aborted", "the transaction was aborted: call no more tools")
+        if record.is_pivot:
+            self._check_pivot()
+        if not self._is_read:
+            check_not_duplicate(transaction.call_log, record, self._site, is_strict=transaction.options.is_strict)
+
+    async def _request(self, args: JsonObject, caller: WaitingCaller, *, stalled: timedelta) -> CallRequest:
+        """Build the call's next request, with a person's last answer to its approval, if there is one."""
+        answer = self._record.approval.answers[-1] if self._record.approval.answers else None
+        details = await self._details(args, answer, caller, stalled=stalled)
+        return CallRequest(
+            id=uuid.uuid4().hex,
+            tool=self._tool.name,
+            args=args,
+            # An edit approves the call too, with the arguments that the reviewer has written.
+            approved=None if answer is None else answer.decision.type != "reject",
+            question=answer.question.id if answer else "",
+            details=details,
+        )
+
+    async def _details(
+        self, args: JsonObject, answer: AnsweredApproval | None, caller: WaitingCaller, *, stalled: timedelta
+    ) -> CallDetails:
+        """Collect what the saga needs to judge and run the call. It has neither the tool nor the run's messages."""
+        transaction = self._transaction
+        engine = transaction.engine
+        definition = self._invocation.tool.definition
+
+        served_by = await self._served_by()
+        # A served run is itself on a worker, so nothing ties a worker's tool to this process.
+        runs_on_any_worker = bool(transaction.served and served_by)
+        # Only a model guesses ids, and only a dry run has to make up a result.
+        tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
+        result_schema = definition.results.schema() if transaction.options.dry_run else None
+        # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
+        may_repeat_residual = transaction.residual_effects.may_be_repeated_by(self._tool)
+        # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
+        # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
+        shares_task = self._site.is_inner or (bool(self._invocation.call_id) and self._task.only_call is None)
+        edit = answer.decision if answer and isinstance(answer.decision, EditDecision) else None
+
+        return CallDetails(
+            identity=self._record.identity,
+            tool=describe(tool, result_schema),
+            queue=None if runs_on_any_worker else engine.own_queue,
+            environment=tuple(engine.environment.items()),
+            traceparent=traceparent_of(transaction.span),
+            seen=transaction.reads.state_for(self._tool, args),
+            reason=answer.decision.message if answer and isinstance(answer.decision, ReviewDecision) else "",
+            context=self._code.context.recorded(engine.activities.listed, transaction.saga_client.start.principal),
+            is_edited=edit is not None,
+            unwritten=edit.unwritten(args) if edit else (),
+            ask=REPEAT if may_repeat_residual else None,
+            agent=self._agent,
+            shares_task=shares_task and answer is not None,
+            waited_for_locks=stalled,
+            can_pause=self._task.resumable_id is not None,
+            blocks_caller=isinstance(caller, SyncCaller) and not runs_on_worker(definition.tool),
+            policy=self._policy_to_send(),
+            new_names=name_index.new_names(),
+        )
+
+    def _policy_to_send(self) -> Policy:
+        """This release's policy, whose rules the saga adds to its own; an empty one if the saga has the same."""
+        policy = self._transaction.options.policy or Policy()
+        start = self._transaction.saga_client.start
+        # ``client`` numbers the runs of a served turn from 1. An earlier one may have belonged to another release, and
+        # have changed the saga's rules, so ``start.policy`` no longer shows which rules the saga has.
+        follows_served_run = start.client > 1
+        if policy == start.policy and not follows_served_run:
+            return Policy()
+        return policy
+
+    async def _served_by(self) -> Toolset | None:
+        """The tools of the application's workers, if the call is for one of them and needs nothing of its graph.
+
+        A tool that ``runs_on_worker`` gets only its arguments.
+        """
+        if not runs_on_worker(self._tool):
+            return None
+        served = tools_of(await self._transaction.engine.client())
+        return served if served.get(self._tool.name) is self._tool else None
+
+    def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> ToolSpec:
+        """The tool, set to refuse the ids that a model may have guessed."""
+        tool = self._transaction.reads.with_id_checks(self._tool, args)
+        if self._outer:
+            inner_tools = [each.declaration for each in self._outer.tool.tools]
+            tool = tool.with_argument_ids(returned_kinds(self._tool, args, inner_tools))
+        if served_by is None:
+            return tool
+        # The types of their results say which ids come from tools, even before any tool has returned one.
+        return tool.with_argument_ids(returned_kinds(self._tool, args, served_by.values()))
+
+    def _check_pivot(self) -> None:
+        """Refuse an irreversible call if the saga is already bound to be rolled back, which it then could not be."""
+        call_log = self._transaction.call_log
+        if not self._transaction.options.is_strict:
+            # Neither a stopped agent nor a refusal rolls this transaction back.
+            return
+        for stop in call_log.unfinished.stops:
+            # An agent has ended early. That rolls the saga back, unless a retry still takes up the agent's work.
+            if not stop.may_be_retried:
+                raise PolicyRefused("pivot", f"it can't be undone, and {stop.reason}")
+        for other in call_log.refused():
+            # A call without a refusal has only been interrupted, and may still be made.
+            if other.refusal:
+                raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
+
+    async def _request_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
+        """Interrupt the run for an approval; or, if the run could not be resumed, wait for a decision in the inbox."""
+        served = self._transaction.served
+        task_id = self._task.resumable_id
+        # A served run takes its decisions from the inbox, and not from an answer in the chat.
+        uses_text_approval = self._transaction.options.approvals == "text" and not served
+        # Say a tool runs a subagent on a thread of its own. The subagent's tasks can't pause our run, but the tool's
+        # task can. That is enough for a text approval, which the enclosing tasks raise again when they end.
+        can_pause = any(task.resumable_id for task in self._task.lineage())
+        if uses_text_approval and can_pause:
+            raise await self._suspension(*self._text_approval_interrupts(approval))
+
+        # No task raises the other kinds of approval interrupt again, so they need the call's own task to be resumable.
+        if task_id is None:
+            self._check_may_block(approval)
+        if task_id is None or self._transaction.options.approvals == "inbox" or self._would_repeat_undeclared():
+            await self._await_approval(approval, caller)
+            return
+        if served:
+            # The decision comes from the inbox, and the turn then starts another run.
+            raise await self._suspension(Interrupt.from_ns({"countermand_approval": approval.id}, task_id))
+        self._record.await_approval(ApprovalRequestRef.about(approval))
+        raise await self._suspension(interrupt_for(approval))
+
+    def _check_may_block(self, approval: ApprovalRequest) -> None:
+        """Raise ``CountermandError`` instead of blocking a graph whose caller would never see the approval request."""
+        transaction = self._transaction
+        is_in_block = not self._task.position
+        needs_other_person = approval.requester is not None
+        if transaction.served or is_in_block or needs_other_person or transaction.options.approvals == "inbox":
+            return
+        raise CountermandError(
+            f"{approval.tool} needs an approval, and this run can't be interrupted to ask for it: give the graph a "
+            "checkpointer and a thread_id, wait for 'countermand approvals grant' with wrap(approvals='inbox'), or "
+            "declare the tool with approval='never'"
+        )
+
+    def _would_repeat_undeclared(self) -> bool:
+        """Whether this is a served run that must not pause: the next run would call its undeclared tools again."""
+        served = self._transaction.served
+        return served is not None and bool(served.undeclared)
+
+    def _text_approval_interrupts(self, approval: ApprovalRequest) -> tuple[Interrupt, ...]:
+        """The interrupts with which the call pauses its task to ask for a plain yes or no.
+
+        A plain yes names no call, so a run prompts only for its first such call. The other calls pause too,
+        and ask when the run is resumed.
+        """
+        own = text_interrupt_for(approval)
+        position = self._task.position
+        run_name = position[0].graph
+        prompt = self._transaction.text_approvals.setdefault(run_name, TextApprovalPrompt(own))
+        is_own_prompt = prompt.interrupt.id == own.id
+        if is_own_prompt:
+            self._record.await_approval(ApprovalRequestRef.about(approval))
+
+        interrupts = prompt.raise_at(position)
+        # Code on the way out may swallow the interrupt. Each enclosing task then raises it again when it ends.
+        for task in self._task.lineage():
+            task.pause = task.pause or interrupts
+        return interrupts
+
+    async def _await_approval(self, approval: ApprovalRequest, caller: WaitingCaller) -> None:
+        """Block the call until a person decides in the inbox. Raises if the transaction fails meanwhile."""
+        logger.warning(
+            "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
+            approval.tool,
+            approval.id,
+        )
+        while not caller.left and await self._transaction.saga_client.is_pending(approval.id):
+            self._transaction.check_open()
+
+    async def _await_pending(self, pending: PendingStep, caller: WaitingCaller) -> None:
+        """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
+        transaction = self._transaction
+        shown = {"pending": pending.model_dump(mode="json")}
+        # The URL is a page on which the provider waits for the user, as for the confirmation of a payment.
+        needs_user = bool(pending.url)
+        may_take_long = pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
+        # A served run prefers to give up its worker, since its turn starts another run by itself. A call that is being
+        # recovered is answered as pending only once its caller has waited for long enough.
+        should_pause = transaction.served is not None or needs_user or may_take_long or pending.is_recovery
+        task_id = self._task.resumable_id
+        if should_pause and task_id is not None and not self._would_repeat_undeclared():
+            raise await self._suspension(Interrupt.from_ns(shown, task_id))
+
+        caller.send({"countermand": "pending", "saga": transaction.saga_client.id, **shown})
+        if not transaction.served:  # The chat or batch of a served graph shows it itself.
+            log_pending(pending, transaction.saga_client.id)
+        pause = _FIRST_PAUSE
+        while await transaction.saga_client.still_awaits(pending, after=pause):
+            if caller.left:
+                raise CallerCancelled
+            transaction.check_open()
+            pause = min(1.5 * pause, _LONGEST_PAUSE)
+
+    async def _suspension(self, *interrupts: Interrupt) -> GraphInterrupt:
+        """Save the call log, and return the error that pauses the run.
+
+        Unlike ``interrupt()``, it consumes none of the task's resume values.
+        """
+        await self._transaction.save()
+        return GraphInterrupt(interrupts)
+
+    def _warning(self) -> str:
+        """Return a warning of what the refusal will undo, so that the model does not announce those calls as done."""
+        record = self._record
+        effects = [effect.description for effect in self._transaction.call_log.effects()]
+        refusal_is_harmless = record.may_be_refused or self._is_read
+        if not effects or refusal_is_harmless:
+            return ""
+
+        had_invalid_arguments = not record.fingerprint or record.has_invalid_id
+        if had_invalid_arguments:
+            arguments = "valid arguments"
+        elif record.traits.alternatives:
+            # The tool declares these arguments as ``alternatives``.
+            arguments = f"the same arguments, apart from {', '.join(sorted(record.traits.alternatives))}"
+        else:
+            arguments = "the same arguments"
+        return (
+            f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer, everything in this "
+            f"transaction will be undone: {', '.join(effects)}. In that case, don't tell the user that it is done."
+        )
+
+
+def is_for_pending(interrupt: Interrupt) -> bool:
+    """Whether a pending step has raised an interrupt."""
+    match interrupt.value:
+        case {"pending": {"key": str(), "step_no": int()}}:
+            return True
+        case _:
+            return False
+
+
+def log_pending(pending: PendingStep, saga_id: str) -> None:
+    """Log why a call blocks. The step's URL is left out, since whoever has it can act in the user's place."""
+    logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)

@@ -1,0 +1,103 @@
+"""The task within which a call is made, as the code around the call knows it."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from uuid import UUID
+
+from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.types import Interrupt
+
+from countermand.agents.langgraph.calls.parallel_calls import ParallelCallSlot
+from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.saga_tool import ToolInvocation
+
+
+@dataclass(frozen=True)
+class CompositeCall:
+    """A running call of a composite tool, with the id that a model has given it and its LangChain run."""
+
+    tool: CompositeTool
+    call_id: str | None
+    run_id: UUID
+
+
+@dataclass
+class TaskContext:
+    """One execution of a graph's task, or the code of a block.
+
+    Attributes:
+        position: Where in the run the task is; empty for a block.
+        resumable_id: LangGraph's id of the task. It is None if an interrupt here would not pause the run: in a block,
+            in a run without a checkpointer, or in a nested graph with a thread of its own.
+        only_call: The tool's name, if the task exists only to make one call, as the tool tasks of an agent do.
+        messages: The messages of its graph's state.
+        outer: The execution within which it runs, if any.
+        has_failed: Whether it has failed or timed out, or a runnable around it has.
+        pause: None, unless a call within it waits for a yes or no. The task must then end with these interrupts, even
+            if its code swallows the call's own. The tuple is empty if a parallel task raises the approval request.
+        finished: The identities of its calls that have a result.
+        on_failure: For each of its calls and children: the LangChain run that has started it, and the function that
+            releases its calls if that run, or one around it, fails.
+        slots: The slots of its running calls among those of their message, by the LangChain runs of their tools.
+        composite_calls: Its running calls of composite tools, by their LangChain runs.
+    """
+
+    position: TaskPosition = ()
+    resumable_id: str | None = None
+    only_call: str | None = None
+    messages: Sequence[object] = ()
+    outer: "TaskContext | None" = None
+    has_failed: bool = False
+    pause: tuple[Interrupt, ...] | None = None
+    finished: set[str] = field(default_factory=set[str])
+    on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
+    slots: dict[UUID, ParallelCallSlot] = field(default_factory=dict[UUID, ParallelCallSlot])
+    composite_calls: dict[UUID, CompositeCall] = field(default_factory=dict[UUID, CompositeCall])
+
+    @property
+    def is_left_over(self) -> bool:
+        """Whether this execution, or one around it, has failed. LangGraph lets the ``@task``s of such code run on."""
+        return self.has_failed or (self.outer is not None and self.outer.is_left_over)
+
+    def lineage(self) -> list["TaskContext"]:
+        """This execution, and those around it."""
+        if self.outer is None:
+            return [self]
+        return [self, *self.outer.lineage()]
+
+    def composite_call_of(self, invocation: ToolInvocation) -> CompositeCall | None:
+        """The composite call whose own code makes a call, if there is one."""
+        parent_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
+        return self.composite_calls.get(parent_run) if parent_run else None
+
+    def calls_of(self, tool: str) -> int:
+        """Count the calls of a tool in the model's last message. A hand-written tool node passes on no call ids."""
+        last = self.messages[-1] if self.messages else None
+        if not isinstance(last, AIMessage):
+            return 0
+        return sum(call["name"] == tool for call in last.tool_calls)
+
+    def job(self) -> str:
+        """The digest of the instructions that the task's graph was given; empty if it has no human messages.
+
+        Two subagents with the same digest do the same job, so one may be the other's retry
+        (``suspected_duplicates.py``).
+        """
+        said = [message.text for message in self.messages if isinstance(message, HumanMessage)]
+        return fast_digest(said)[-8:] if said else ""
+
+    def show_messages(self, transaction: Transaction) -> None:
+        """Let the transaction's policy know what the task has read (see ``transaction/read_tracker.py``)."""
+        # In a subgraph, the human messages may have been written by another agent's model.
+        is_in_outermost_graph = len(self.position) <= 1
+        transaction.reads.scan(self.messages, of_user=is_in_outermost_graph, tainted=transaction.earlier.tainted)
+
+
+def agent_in(metadata: Mapping[str, object]) -> str | None:
+    """The name that ``create_agent`` has given to the agent of a run, in the characters that a saga's ids allow."""
+    name = str(metadata.get("lc_agent_name") or "")
+    return re.sub(r"[^A-Za-z0-9._-]", "-", name)[:64] or None

@@ -1,0 +1,177 @@
+"""Runs a tool's own code for the attempts of its step, and keeps what that code returned or raised.
+
+A saga knows only whether a call is done, refused or unknown, and its result as JSON. The caller expects more: the very
+object that the function has returned, or its own exception. If the code has run in this process, those are still here.
+"""
+
+import inspect
+import sys
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from opentelemetry.trace import get_current_span
+from pydantic import BaseModel
+
+from countermand.agents.langgraph.internals import ConsumedResumeValues, is_pause
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.client.loop_bridge import CallerJob
+from countermand.saga.model.errors import (
+    ClassifiedFault,
+    FaultKind,
+    NotCalled,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+)
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.pending import Failed
+from countermand.saga.model.toolset import bound
+from countermand.saga.model.types import EffectKind, StepContext
+from countermand.saga.pipeline.spans import as_current
+from countermand.tools.adapters.call_context import CapturedCallContext
+from countermand.tools.adapters.internals import is_async
+from countermand.tools.adapters.result_serialization import UntypedResult
+from countermand.tools.adapters.saga_tool import ToolInvocation, content_of
+from countermand.tools.adapters.saga_tool_factory import record_result
+
+_ADVISE_SUCCESS = (
+    "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
+    "errors, refusals=. 'countermand check' prints the lines to add"
+)
+
+
+class RunningTool(NamedTuple):
+    """A declared tool whose code is running. Work that it starts in the background may outlive its ``transaction``."""
+
+    transaction: Transaction
+    name: str
+
+
+running_tool: ContextVar[RunningTool | None] = ContextVar("running_tool", default=None)
+"""The declared tool within whose code the current code runs."""
+
+
+@dataclass
+class ToolAttemptResult:
+    """What the tool's code did in its last attempt in this process. All fields are empty if none ran here.
+
+    Attributes:
+        returned: The value that it has returned; a list, because that value may be None.
+        refused: The value that it has returned to say that it refuses, in the same form.
+        raised: The exception that it has raised.
+        meaning: What that exception means for the step.
+    """
+
+    returned: list[object] = field(default_factory=list[object])
+    refused: list[object] = field(default_factory=list[object])
+    raised: BaseException | None = None
+    meaning: ToolError | None = None
+
+
+class ToolRunner:
+    """Runs the tool's code for one call.
+
+    Attributes:
+        context: The caller's context, which the call's undo gets too.
+        resume_values: The resume values that the code's own ``interrupt()`` calls consumed.
+        last: Its last attempt.
+    """
+
+    def __init__(self, transaction: Transaction, invocation: ToolInvocation) -> None:
+        self.context = CapturedCallContext.capture(invocation.config)
+        self.resume_values = ConsumedResumeValues()
+        self.last = ToolAttemptResult()
+        self._transaction = transaction
+        self._tool = invocation.tool.declaration
+        self._definition = invocation.tool.definition
+
+    def job(self, invocation: ToolInvocation, step: StepContext) -> CallerJob[BaseModel]:
+        """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
+        span = get_current_span()
+
+        def run() -> BaseModel:
+            with as_current(span), self._attempting() as attempt:
+                return self._record(attempt, invocation, invocation.run(step))
+
+        async def arun() -> BaseModel:
+            with as_current(span), self._attempting() as attempt:
+                return self._record(attempt, invocation, await invocation.arun(step))
+
+        # A read that hangs can be left behind.
+        may_outlive_timeout = self._tool.execution.timeout is not None or step.attempt > 1
+        is_concurrent = self._tool.effect is EffectKind.READ and may_outlive_timeout
+        return CallerJob(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
+
+    @contextmanager
+    def _attempting(self) -> Generator[ToolAttemptResult]:
+        """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
+        attempt = ToolAttemptResult()
+        self.last = attempt
+        # A sync tool runs in its caller's thread, which may be in an ``except`` block. Python chains that error to the
+        # tool's own, but it says nothing about this call.
+        already_handled = sys.exception()
+        began = time.monotonic()
+        try:
+            with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.resume_values.for_attempt():
+                yield attempt
+        except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
+            raise self._meaning_of(attempt, error, already_handled, began) from None
+
+    def _meaning_of(
+        self, attempt: ToolAttemptResult, error: Exception, already_handled: BaseException | None, began: float
+    ) -> ToolError:
+        """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
+        declared = self._definition.declared
+        if attempt.returned:
+            # The code itself has raised nothing, and the error comes from ``_record``. The code has returned
+            # ``Pending``, a refusal, or a result that does not fit its annotation.
+            attempt.returned = []
+            return (
+                error if isinstance(error, ToolError) else ClassifiedFault(as_one_line(error), FaultKind.UNRECOGNIZED)
+            )
+
+        attempt.raised = error
+        if is_pause(error):
+            # The tool has called ``interrupt()``, and the resumed run will run its code from the start. That is safe
+            # only if the code has had no effect so far, which ``interrupts_first`` promises.
+            if declared.interrupts_first or self._tool.effect is EffectKind.READ:
+                return NotCalled("it interrupted the run before its effect")
+            attempt.raised = ToolDeclarationError(
+                "it called interrupt(), and would run again from its start: if it has no effect before that, "
+                "declare interrupts_first=True"
+            )
+            # The step's outcome is now unknown, and a probe may find it done. The saga must still not commit, because
+            # the tool's interrupt was never resumed.
+            self._transaction.fail(attempt.raised)
+        saga_id = self._transaction.saga_client.id
+        attempt.meaning = declared.tool_error(
+            attempt.raised, self._definition.results, already_handled, saga_id, began=began
+        )
+        return attempt.meaning
+
+    def _record(self, attempt: ToolAttemptResult, invocation: ToolInvocation, result: object) -> BaseModel:
+        """Keep what the code has returned for the caller, and return the form of it that the saga stores."""
+        if inspect.iscoroutine(result):
+            # Its effect would come after its step has ended, or never.
+            result.close()
+            raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
+        attempt.returned = [result]
+        definition = self._definition
+        try:
+            recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
+        except ToolRefused:
+            # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
+            # ``{"ok": False}``, is what the caller expects from the tool.
+            attempt.refused = [] if isinstance(result, Failed) else [result]
+            raise
+        if definition.declared.is_ambiguous(content_of(result)):
+            self._transaction.engine.warn_in_development(self._tool.name, _ADVISE_SUCCESS)
+        if definition.declared.record is None:
+            # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.
+            # An ``UntypedResult`` is only our wrapper for a value without a model, so the undo gets the value.
+            self.context.hold(result if isinstance(recorded, UntypedResult) else recorded)
+        return recorded

@@ -1,0 +1,155 @@
+"""Resolves a tool name in a model's message, for calls that have not reached their tool in this process.
+
+The outermost graph's ``ToolNode`` says so. A subagent or a hand-written tool node does not show its tools, and two
+tools of a process may have the same name. So for those, a name has an effect if any tool of that name has one. This is
+a guess, and it can only stop a run.
+
+``name_index`` is the process's record of all declared tools by their names, including the names of earlier releases.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, cast
+
+from langchain_core.runnables import RunnableWithFallbacks
+from langchain_core.runnables.base import RunnableBindingBase
+from langchain_core.tools import BaseTool
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+
+from countermand.agents.langgraph.internals import AnyGraph
+from countermand.agents.langgraph.tool_arguments import parameters_of
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind
+from countermand.tools import name_index
+from countermand.tools.adapters.composite import CompositeTool
+from countermand.tools.adapters.saga_tool import DECLARED, SagaTool
+from countermand.tools.registry import ToolRegistry
+
+HANDOFF_DESTINATION = "__handoff_destination"
+"""The entry of a tool's metadata by which ``langgraph-swarm``, ``langgraph-supervisor`` and ``handoff`` mark theirs."""
+
+
+def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
+    """The ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
+    for node in graph.nodes.values():
+        if isinstance(runnable := _unwrapped(node.bound), ToolNode):
+            yield runnable
+        for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
+            if isinstance(subgraph, Pregel):
+                yield from tool_nodes_in(cast("AnyGraph", subgraph))
+
+
+def _unwrapped(runnable: object) -> object:
+    """The runnable within ``with_fallbacks``, ``with_retry`` and ``with_config``."""
+    match runnable:
+        case RunnableWithFallbacks():
+            return _unwrapped(cast("Any", runnable).runnable)
+        case RunnableBindingBase():
+            return _unwrapped(cast("Any", runnable).bound)
+        case _:
+            return runnable
+
+
+def tools_in(graph: AnyGraph) -> dict[str, SagaTool]:
+    """The declared tools in the tool nodes of a graph and its subgraphs, except different ones that share a name."""
+    by_name: dict[str, SagaTool] = {}
+    ambiguous: set[str] = set()
+    for node in tool_nodes_in(graph):
+        for tool in _declared_among(node.tools_by_name.values()):
+            if by_name.setdefault(tool.name, tool).declaration is not tool.declaration:
+                ambiguous.add(tool.name)
+    return {name: tool for name, tool in by_name.items() if name not in ambiguous}
+
+
+def _declared_among(tools: Iterable[object]) -> Iterator[SagaTool]:
+    for tool in tools:
+        if isinstance(tool, CompositeTool):
+            yield from tool.tools
+        elif isinstance(tool, SagaTool):
+            yield tool
+
+
+def handoffs_in(graph: AnyGraph) -> set[str]:
+    """The names of a graph's tools that are marked as handoffs."""
+    tools = [tool for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
+    return {tool.name for tool in tools if HANDOFF_DESTINATION in (tool.metadata or {})}
+
+
+class GraphTools:
+    """The tools of the outermost graph that a transaction runs."""
+
+    def __init__(self, of_application: ToolRegistry) -> None:
+        self._of_application = of_application
+        self._own: Mapping[str, BaseTool] = {}
+        self._tool_nodes: dict[str, ToolNode] = {}
+        self._handoffs: set[str] = set()
+
+    def use(self, graph: AnyGraph) -> None:
+        """Take the tools of a graph that begins to run."""
+        own: dict[str, BaseTool] = {}
+        for node in graph.nodes.values():
+            if isinstance(node.bound, ToolNode):
+                own.update(node.bound.tools_by_name)
+        self._own = own
+        self._tool_nodes.update({name: node for node in tool_nodes_in(graph) for name in node.tools_by_name})
+        self._handoffs.update(handoffs_in(graph))
+
+    def tool_started(self, name: str, metadata: Mapping[str, object]) -> None:
+        """Recognize a handoff of a subagent that the graph does not show."""
+        if HANDOFF_DESTINATION in metadata:
+            self._handoffs.add(name)
+
+    def is_handoff(self, name: str) -> bool:
+        """Whether a name is that of a tool which is marked as a handoff."""
+        return name in self._handoffs
+
+    def tool_node_of(self, name: str) -> ToolNode | None:
+        """The ``ToolNode`` with a tool of this name, in the graph or in one of its subgraphs."""
+        return self._tool_nodes.get(name)
+
+    @property
+    def has_tool_node(self) -> bool:
+        """Whether the graph has LangGraph's ``ToolNode`` to make its model's calls."""
+        return bool(self._own)
+
+    def is_own(self, name: str) -> bool:
+        """Whether a name is that of a tool in one of the graph's own tool nodes."""
+        return name in self._own
+
+    def find(self, name: str) -> ToolSpec | None:
+        """The declared tool that a name stands for in every process: the graph's own, or else the application's."""
+        own = self._own.get(name)
+        return own.definition.tool if isinstance(own, SagaTool) else self._of_application.find(name)
+
+    def is_shadowed(self, tool: ToolSpec) -> bool:
+        """Whether a tool's name stands for another tool, with other parameters. A subagent may have such a tool."""
+        if len(name_index.variants(tool.name)) == 1:
+            return False
+        found = self.find(tool.name)
+        return found is not None and parameters_of(found) != parameters_of(tool)
+
+    def is_known(self, name: str) -> bool:
+        """Whether a name is that of a tool here. A model also "calls" structured responses and its client's tools."""
+        return name in self._own or name_index.is_declared(name)
+
+    def is_declared(self, name: str, *, in_subgraph: bool) -> bool:
+        """Whether the tool with a name is declared, or is one of Countermand's own."""
+        if name in self._own and not in_subgraph:
+            return DECLARED in (self._own[name].metadata or {})
+        return name_index.is_declared(name)
+
+    def declarations(self, name: str, *, in_subgraph: bool) -> list[ToolSpec]:
+        """The declared tools that a name may stand for: at most one if the graph shows its tool, or else several."""
+        if name in self._own and not in_subgraph:
+            tool = self._own[name]
+            if isinstance(tool, CompositeTool):
+                return [tool.placeholder]
+            return [tool.definition.tool] if isinstance(tool, SagaTool) else []
+        return name_index.variants(name_index.current_name(name))
+
+    def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
+        """Whether a call with this name may be one of a declared tool with an effect."""
+        if name in self._own and not in_subgraph:
+            return any(tool.effect is not EffectKind.READ for tool in self.declarations(name, in_subgraph=False))
+        # A checkpoint may have a call from before its tool was renamed.
+        return name_index.may_have_effect(name_index.current_name(name))

@@ -1,0 +1,466 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""``WrappedGraphRun``: one ``invoke`` or ``stream`` of an outermost wrapped graph, from its saga's point of view.
+
+``wrap.py`` calls its methods around LangGraph's own ``stream``::
+
+    begin    finds the saga, by the run's idempotency key or its thread's checkpoint (threads/saga_resolver.py)
+    ...      the graph runs with ``config``, whose callbacks report each task (tracking/tasks.py)
+    save     before a chunk is yielded: stores what a later run needs, in case the reader leaves the stream here
+    end      commits, rolls back or pauses the saga
+
+These coroutines run on the engine's loop. They use the checkpointer through a ``WaitingCaller``, in the user's thread.
+"""
+
+import asyncio
+import time
+import uuid
+from collections.abc import Generator
+from contextlib import contextmanager
+from functools import partial
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import merge_configs
+from langgraph.errors import GraphDrained
+
+from countermand.agents.langgraph.calls.scope import CallScope
+from countermand.agents.langgraph.internals import CHECKPOINTER, awaited_nodes, configured, is_pause
+from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.task_positions import PositionSegment
+from countermand.agents.langgraph.threads.checkpointer import GuardedCheckpointer
+from countermand.agents.langgraph.threads.commit_checks import check_result, check_session_limit, needs_check
+from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RequestDeduplicator, RunArguments
+from countermand.agents.langgraph.threads.resume_after_deploy import check_release
+from countermand.agents.langgraph.threads.saga_resolver import SagaResolver, report_event
+from countermand.agents.langgraph.threads.taint_store import TaintStore
+from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
+from countermand.agents.langgraph.tracking.model_calls import model_handlers
+from countermand.agents.langgraph.tracking.tasks import TaskTracker, is_failure
+from countermand.agents.langgraph.transaction.commit import finish
+from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.client.saga_client import RunInProgress
+from countermand.saga.model.errors import CountermandError, IncompatibleRelease
+from countermand.saga.pipeline.http_and_network_errors import causes
+
+_FIRST_POLL = 0.05
+_LONGEST_POLL = 1.0
+"""Seconds between two attempts to join a thread on which another run is in progress."""
+
+
+class WrappedGraphRun:
+    """One ``invoke`` or ``stream`` of an outermost wrapped graph.
+
+    Attributes:
+        owns: Whether the transaction ends with this run, and not with a block around it.
+        scope: The scope of the run's calls.
+        repeated: If the run repeats a request, the result of the first delivery. The graph is then not run.
+    """
+
+    def __init__(self, outer: CallScope, options: TransactionOptions, start: RunArguments, *, owns: bool) -> None:
+        transaction = outer.transaction
+        self.transaction = transaction
+        self.owns = owns
+        self.repeated: FinalRunOutput | None = None
+        self._options = options
+        self._start = start
+        # Whether this run resumes one that was paused, and whether it has paused itself.
+        self._resumes_pause = False
+        self._has_paused = False
+        self._sync_lock = asyncio.Lock()
+
+        served = transaction.served if owns else None
+        # A dry run must neither continue nor end the sagas of its thread. A served one has a thread of its own, from
+        # which the next run continues if this one loses its worker.
+        is_dry_run = transaction.options.dry_run and not served
+        self._thread = None if is_dry_run else GraphThread.of(start.graph, start.config)
+        # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
+        own_thread = None if served else self._thread
+        if not (served or is_dry_run or transaction.thread_id):
+            transaction.thread_id = own_thread.id if own_thread else _named_thread(start)
+        transaction.graph_tools.use(start.graph)
+
+        self._deduplicator = RequestDeduplicator(transaction, own_thread, start, undoes=options.on_fork == "undo")
+        if not owns and self._deduplicator.key not in {None, transaction.key}:
+            transaction.stop(ValueError("a saga has one idempotency_key: pass it to the transaction() around this run"))
+
+        # Calls are found by their run's name, so all runs of a turn share one. ``SagaResolver`` renames a resumed run.
+        name = served.name if served else uuid.uuid4().hex[:8]
+        self._root = TrackedGraphRun((), name, resumable=bool(served or own_thread))
+        self._taint_store = TaintStore(self._thread, transaction, self._root) if self._thread else None
+        transaction.save_reads = self._taint_store.save if self._taint_store else None
+
+        self.tracker = TaskTracker(outer, options, self._root)
+        self.scope = self.tracker.countermand_scope
+        if served:
+            self.tracker.completion.continues = served.continues
+        self._resolver: SagaResolver | None = None
+        if own_thread and self._taint_store:
+            self._resolver = SagaResolver(own_thread, start, self.tracker, self._deduplicator, self._taint_store)
+
+        self._handlers = model_handlers(self.scope, self.tracker.model_responded)
+        self._recorder = transaction.recorder if owns else None
+        if self._recorder is not None:
+            self._recorder.begin(start.graph, start.input, start.config, start.context)
+            self._handlers.append(self._recorder)
+        transaction.active_runs.add(self)
+
+    @property
+    def input(self) -> object:
+        """The input to run the graph with."""
+        return self._resolver.input if self._resolver else self._start.input
+
+    @property
+    def config(self) -> RunnableConfig:
+        """The config to run the graph with."""
+        config = self._resolver.config if self._resolver else self._start.config
+        watched = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [*self._handlers, self.tracker]})
+        settings = {**(config.get("configurable") or {})}
+        if self._thread:
+            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction, self._sync_state)
+        return config | {"callbacks": watched.get("callbacks"), "configurable": settings}
+
+    @property
+    def must_begin(self) -> bool:
+        """Whether ``begin`` has to run before the graph, since the run may continue or repeat an earlier one."""
+        return self._resolver is not None or self._deduplicator.key is not None or self.tracker.completion.continues
+
+    @property
+    def must_save(self) -> bool:
+        """Whether ``save`` has to run before the next chunk, since the reader may never ask for another."""
+        return self._must_pause or (self._taint_store is not None and self._taint_store.is_behind)
+
+    @property
+    def _is_repeat(self) -> bool:
+        """Whether the run, or the block around it, repeats a request or an answer that was delivered before."""
+        return self.transaction.original_outcome is not None
+
+    @property
+    def _must_pause(self) -> bool:
+        return self._root.interrupted and self._root.resumable and not self._has_paused
+
+    @contextmanager
+    def yielding_chunk(self) -> Generator[None]:
+        """Wrap the yield of a chunk. If the reader never asks for the next one, the saga's lease expires."""
+        # A graph may have handled the error of a call, and would go on to call its model.
+        self.transaction.check_open()
+        # Within a block, the lease is renewed in any case: the block will end its saga, whatever the reader does.
+        self.transaction.saga_client.unattended_since = time.monotonic() if self.owns else None
+        yield
+        self.transaction.saga_client.unattended_since = None
+
+    async def begin(self, caller: WaitingCaller) -> None:
+        """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
+        transaction = self.transaction
+        resolver = self._resolver
+        if transaction.served and self.tracker.completion.continues:
+            await self._continue_served(transaction.served, caller)
+
+        origin = await resolver.read_origin(caller) if resolver else None
+        # A block has looked up its key when it was entered.
+        if self.owns:
+            self.repeated = await self._deduplicator.first_result(origin, caller)
+        if resolver is None:
+            return
+
+        if not self._is_repeat:
+            await self._join_when_free(resolver, origin, caller)
+        elif origin is not None:
+            # A repeat ends no saga. But in a repeated block the graph does run, with the recorded results, and its
+            # checkpoints must still name the thread's sagas.
+            resolver.attach_saga_ref(origin.saga_ref)
+
+    async def _join_when_free(
+        self, resolver: SagaResolver, origin: StartingCheckpoint | None, caller: WaitingCaller
+    ) -> None:
+        """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
+        transaction = self.transaction
+        delay = _FIRST_POLL
+        while True:
+            try:
+                await resolver.join(origin, caller)
+                break
+            except RunInProgress:
+                if delay == _FIRST_POLL:
+                    caller.send({"countermand": "waiting", "thread": resolver.thread.id})
+            await asyncio.sleep(delay)
+            # A dead run's saga has to be taken over before its lease ends.
+            delay = min(2 * delay, _LONGEST_POLL, transaction.saga_client.start.lease.total_seconds() / 10)
+            origin = await resolver.read_origin(caller)
+
+        if transaction.original_outcome:
+            self.repeated = await self._deduplicator.result_of(transaction.original_outcome, caller)
+        else:
+            await self._take_over(caller)
+
+    async def _continue_served(self, served: ServedRunState, caller: WaitingCaller) -> None:
+        """Prepare to continue from the checkpoint of an earlier run of the same turn."""
+        transaction = self.transaction
+        thread = self._thread
+        if thread is None or self._taint_store is None:
+            return
+        try:
+            await check_release(thread, thread.config, transaction.call_log, transaction.graph_tools, caller)
+        except IncompatibleRelease:
+            # Like a run that has lost its worker, this one leaves the saga to another, on a later release.
+            served.abandon()
+            raise
+        await self._taint_store.load_ids(caller)
+        transaction.check_open()
+
+    async def _take_over(self, caller: WaitingCaller) -> None:
+        """Take responsibility for the calls that the call log has from an earlier run."""
+        transaction = self.transaction
+        call_log = transaction.call_log
+        if self._root.name in call_log.paused:
+            call_log.paused.remove(self._root.name)
+            self._resumes_pause = True
+        elif transaction.needs_saga and not call_log.finishes:
+            # The call log has the calls of a committed saga. Unless a saga keeps them, a run after a crash would make
+            # those calls again. If the run ``finishes`` a stopped saga, its saga ref leads a later run to those calls.
+            await self._sync_state(caller)
+
+    async def _sync_state(self, caller: WaitingCaller) -> None:
+        """Store the call log in the saga, which has not begun if all results so far come from an earlier one."""
+        if self._is_repeat:
+            return
+        # Parallel writes must not send client state to a saga that is still being started.
+        async with self._sync_lock:
+            await self._begin_saga_if_needed(caller)
+            await self.transaction.save()
+
+    async def _begin_saga_if_needed(self, caller: WaitingCaller) -> None:
+        """Start the saga before its first step, if only the saga can tell a later run what this one knows."""
+        if self.transaction.needs_saga:
+            await self.transaction.begin(partial(self._deduplicator.principal, caller), caller)
+
+    async def save(self, caller: WaitingCaller) -> None:
+        """Store what a later run has to know: what this one has read, and that the saga waits to be resumed."""
+        if self._taint_store:
+            await self._taint_store.save(caller)
+        if not self._must_pause:
+            return
+        await self._record_pause(caller)
+        # A block pauses its saga itself, when it ends.
+        if self.owns:
+            await self._mark_end(None, caller)
+            await self.transaction.save(pause=True)
+            await self._save_recording()
+        # A stream's reader may leave at a new interrupt, and answer it. An interrupt that was left unanswered does not
+        # count: it is raised again at once, while the answered tasks are still at work.
+        unanswered = self._resolver.claim.left_unanswered if self._resolver else set[str]()
+        is_new_pause = not unanswered or self.tracker.interrupt_ids - unanswered
+        if is_new_pause and self._start.is_streamed:
+            await self._release_claim(None, caller)
+
+    async def end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
+        """Record how the graph ended, and finish the transaction if the run owns it.
+
+        Args:
+            error: What the graph has raised; ``GeneratorExit`` if the reader has left its stream.
+            caller: Uses the checkpointer.
+
+        Returns:
+            None if a block around the run finishes the transaction, or if ``save`` has paused the saga already.
+        """
+        try:
+            return await self._end(error, caller)
+        finally:
+            await self._release_claim(error, caller)
+
+    async def _release_claim(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        """Unblock the other runs that are waiting to resume the same checkpoint."""
+        if self._resolver is None:
+            return
+        # A graph returns its interrupts. If it raises an error that only pauses it, a resume value was invalid.
+        was_used = self.tracker.has_begun and not is_pause(error)
+        has_failed = (
+            bool(error or self.transaction.state.failure) or self.transaction.call_log.requested_outcome.is_rollback
+        )
+        await self._resolver.claim.release(
+            caller, raised=self.tracker.interrupt_ids, used=was_used, failed=has_failed, paused=self._has_paused
+        )
+
+    async def _end(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished | None:
+        transaction = self.transaction
+        if self._has_paused and isinstance(error, GeneratorExit):
+            # The reader has left at the interrupt's chunk. By now another run may have resumed the saga.
+            return None
+        if transaction.served and self.owns:
+            error = await _flush_checkpoints(transaction.served, caller) or error
+
+        # Untrusted text concerns all later runs of the thread, whereas the ids that were read concern only this one.
+        if self._taint_store and self._taint_store.lacks_taint:
+            await self._taint_store.save(caller)
+        transaction.save_reads = None
+        transaction.active_runs.discard(self)
+        if self._has_paused:
+            # A parallel task may have failed since ``save``, so evaluate the run's outcome again.
+            transaction.call_log.paused.remove(self._root.name)
+
+        if self._was_rejected(error):
+            if self._resolver:
+                await self._resolver.restore_interrupts(caller)
+            await self._record_pause(caller)
+            # For the saga, nothing has failed. The caller still gets the error.
+            error = None
+        else:
+            await self._record_outcome(error, caller)
+
+        await self._mark_end(error, caller)
+        if not self.owns:
+            return None
+        if transaction.served and self._can_outlast_outage(transaction.served, error):
+            await self._leave_to_next_run(transaction.served)
+        return await self._finish(error, caller)
+
+    def _can_outlast_outage(self, served: ServedRunState, error: BaseException | None) -> bool:
+        """Whether a served run has failed only because its model is unavailable, and another can continue it."""
+        transaction = self.transaction
+        has_other_failure = transaction.state.failure is not None or transaction.saga_client.ended is not None
+        if error is None or has_other_failure or not served.waits_for_model or served.undeclared:
+            return False
+        return any(cause in served.model_outages for cause in causes(error, None))
+
+    async def _leave_to_next_run(self, served: ServedRunState) -> None:
+        """Keep the saga open, with all that this run knows of its calls."""
+        served.failed_by_outage = True
+        served.abandon()
+        await self.transaction.save()
+
+    def _was_rejected(self, error: BaseException | None) -> bool:
+        """Whether LangGraph rejected the input that should resume the run, such as a resume value without an id.
+
+        No task has run then, so the run still waits for an answer, and its saga stays open.
+        """
+        if not self._resumes_pause or self.tracker.has_begun:
+            return False
+        is_own_failure = self.transaction.state.failure is not None or self.transaction.saga_client.ended is not None
+        return isinstance(error, Exception) and is_failure(error) and not is_own_failure
+
+    async def _record_outcome(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        """Record in the call log whether the graph paused, failed or returned."""
+        root = self._root
+        has_stopped_at_interrupt = error is None and root.stopped
+        # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
+        pauses = has_stopped_at_interrupt or is_pause(error) or isinstance(error, GraphDrained)
+        if pauses:
+            await self._pause_or_fail(caller)
+
+        if is_failure(error):
+            if self.owns:
+                # The error is the rollback's cause anyway, and after a pivot the run may be resumed.
+                self.transaction.call_log.stopped_by_error(root.name, root.step)
+                self.tracker.run_failed(error)
+            else:
+                # The block around the run may handle the error, and try the run again.
+                self.tracker.completion.graph_ended(root, failed=True)
+        elif error is None and not pauses:
+            await self._reach_end(caller)
+
+    async def _pause_or_fail(self, caller: WaitingCaller) -> None:
+        """Pause an interrupted run. If nothing can resume it, its effects so far must not commit."""
+        transaction = self.transaction
+        if self._root.resumable:
+            await self._record_pause(caller)
+        elif transaction.saga_client.started:
+            why = "as a dry run" if transaction.options.dry_run else "without a checkpointer"
+            transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
+
+    async def _record_pause(self, caller: WaitingCaller) -> None:
+        await self._record_breakpoints(caller)
+        await self._begin_saga_if_needed(caller)
+        self._has_paused = True
+        self.transaction.active_runs.discard(self)
+        self.transaction.call_log.paused.append(self._root.name)
+
+    async def _record_breakpoints(self, caller: WaitingCaller) -> None:
+        """Record the nodes before which subgraphs have stopped at a breakpoint, so that the commit waits for them.
+
+        Say a release renames such a node. LangGraph would skip it when the run is resumed, and report no error.
+        """
+        thread = self._thread
+        if thread is None:
+            return
+        for subgraph in self.tracker.at_breakpoints:
+            at: RunnableConfig = {"configurable": {"thread_id": thread.id, "checkpoint_ns": subgraph.namespace}}
+            saved = await thread.read(at, caller)
+            if saved is None:
+                continue
+            for node in awaited_nodes(saved):
+                task = (*subgraph.parent, PositionSegment(str(subgraph.number), 0, node))
+                self.transaction.call_log.unfinished.task_paused(task, f"{subgraph.path}/{node}")
+
+    async def _reach_end(self, caller: WaitingCaller) -> None:
+        """Account for a graph that has returned."""
+        self.tracker.completion.run_ended()
+        if not self.owns:
+            # The block around the run may try it again.
+            self.tracker.completion.graph_ended(self._root, failed=False)
+        if not self._is_repeat:
+            await self._before_commit(caller)
+
+    async def _before_commit(self, caller: WaitingCaller) -> None:
+        """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
+        transaction = self.transaction
+        output = self.tracker.output
+        check = self._options.check
+        try:
+            if self._resolver:
+                await check_session_limit(transaction, self._resolver.thread, caller, since=self._resolver.since)
+            if check and needs_check(transaction, is_own=self.owns):
+                await check_result(check, output, transaction, caller)
+            if self.owns:
+                await self._deduplicator.keep(output, caller)
+        except Exception as problem:  # noqa: BLE001 - raised after the rollback
+            transaction.fail(problem)
+
+    async def _mark_end(self, error: BaseException | None, caller: WaitingCaller) -> None:
+        """Tell the runs that overlap with this one that it has ended, if its effects may stay."""
+        if self._resolver is None:
+            return
+        is_undone = is_failure(error) and self.transaction.options.rollback != "on_request"
+        effects_may_stay = self.transaction.saga_client.started and not is_undone
+        # The block around a run may still begin its saga, and may handle the error.
+        await self._resolver.markers.run_ends(caller, writes_marker=effects_may_stay or not self.owns)
+
+    async def _finish(self, error: BaseException | None, caller: WaitingCaller) -> TransactionFinished:
+        finished = await finish(self.transaction, error if is_failure(error) else None, caller)
+        # A run without a saga is not recorded, unless it has paused: its saga may begin once it is resumed.
+        if finished.report or finished.paused:
+            await self._save_recording()
+        if finished.report is None:
+            return finished
+
+        caller.send(report_event(finished.report))
+        was_cancelled = not isinstance(error, Exception | None)
+        if finished.notice and (finished.is_only_incomplete or was_cancelled):
+            # In these two cases the caller gets neither ``SagaRolledBack`` nor a notice, so only the log tells.
+            logger.warning("saga %s: %s", finished.report.id, finished.notice)
+        return finished
+
+    async def _save_recording(self) -> None:
+        transaction = self.transaction
+        if self._recorder is not None and not self._is_repeat:
+            # The engine has its checkpoints once it has connected.
+            await transaction.engine.client()
+            await self._recorder.save(transaction.engine.checkpoints, transaction.saga_client.id)
+
+
+def _named_thread(start: RunArguments) -> str:
+    """The ``thread_id`` of a run without a checkpointer, by which its saga can still be chosen; or else ""."""
+    thread_id = configured(start.graph, start.config, "thread_id")
+    return "" if thread_id is None else str(thread_id)
+
+
+async def _flush_checkpoints(served: ServedRunState, caller: WaitingCaller) -> Exception | None:
+    """Store what a served run has buffered, and return the error if that fails.
+
+    If the run is lost after its commit, the next one must find the answer, and not ask the model for another.
+    """
+    try:
+        await caller.call(served.flush_checkpoints, partial(asyncio.to_thread, served.flush_checkpoints))
+    except Exception as error:  # noqa: BLE001 - it ends the run, as the error of any other write does
+        return error
+    return None

@@ -1,0 +1,199 @@
+"""Locates a task within its run, so that the call log recognizes the task when LangGraph runs it again.
+
+A position has one ``PositionSegment`` for each graph, from the outermost to the task's own. The node ``pay`` in
+superstep 1 of the first subgraph that the node ``checkout`` runs in superstep 3 is at::
+
+    (PositionSegment("8f3a01c2", 3, "checkout[]"), PositionSegment("0", 1, "pay[]"))
+
+A position depends neither on checkpoint ids, which a crash can lose, nor on the ids that a model gives to its calls.
+"""
+
+from typing import Literal, NamedTuple
+
+DETACHED = "~"
+"""Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
+
+CALLED = "task"
+"""The ``graph`` in the segment of a ``@task``, which has no graph of its own."""
+
+HANDLER = "!"
+"""Begins the path of a node's error handler, which runs after that node within the same superstep."""
+
+SERIES_LENGTH = 1_000_000
+"""How many numbers a series of children has.
+
+Children that run after a failure are numbered from another multiple of this, so that LangGraph does not give them the
+stored results of earlier children. ``tracking/child_tasks.py`` has an example.
+"""
+
+ChildKind = Literal["task", "graph"]
+
+
+class ChildTaskId(NamedTuple):
+    """A ``@task`` or a subgraph, with its number among the children of that kind which one task runs."""
+
+    kind: ChildKind
+    number: int
+
+    @property
+    def series(self) -> int:
+        """The series of the child's number; 0 unless its parent was retried, or has repeated a failed child."""
+        return self.number // SERIES_LENGTH
+
+    @property
+    def offset(self) -> int:
+        """How many children of its kind the same attempt of its parent has run before it."""
+        return self.number % SERIES_LENGTH
+
+
+class ChildTaskFingerprint(NamedTuple):
+    """What a parent task has asked of a child.
+
+    Attributes:
+        name: The name of the ``@task`` or subgraph.
+        input: The digest of its input; empty if the child has paused, and so has no stored result.
+        after: A checksum of the parent's children that had failed by then. A resumed parent with the same checksum has
+            taken the same path.
+    """
+
+    name: str
+    input: str
+    after: int = 0
+
+
+class PositionSegment(NamedTuple):
+    """A task within one graph.
+
+    Attributes:
+        graph: For the outermost graph, the name of its run; for a subgraph, its number among those of its parent task.
+            See also ``DETACHED`` and ``CALLED``.
+        step: The superstep; 0 for a ``@task``.
+        path: The node's name, and in brackets the index of its ``Send`` or its number as a ``@task``: ``pay[2]``.
+    """
+
+    graph: str
+    step: int
+    path: str
+
+    @property
+    def node(self) -> str:
+        """The name of the task's node, or of the ``@task``."""
+        return self.path.partition("[")[0]
+
+    @property
+    def child(self) -> ChildTaskId | None:
+        """The segment's ``@task`` or subgraph, as a child of the enclosing task.
+
+        None for a graph with its own thread, which LangGraph does not number. Not valid for the outermost segment.
+        """
+        if self.graph == CALLED:
+            return ChildTaskId("task", int(self.path.rpartition("[")[2].removesuffix("]")))
+        return ChildTaskId("graph", int(self.graph)) if self.graph.isdigit() else None
+
+    def shares_superstep(self, other: "PositionSegment") -> bool:
+        """Whether two tasks belong to the same superstep of the same graph."""
+        return self.graph == other.graph and self.step == other.step
+
+    def handles(self, other: "PositionSegment") -> bool:
+        """Whether this task is the error handler of another one.
+
+        The handler of ``pay[]`` has the path ``!pay[]``. For a task that a ``Send`` has started, LangGraph tells the
+        handler only the index, so the handler of ``pay[2]`` has the path ``![2]``.
+        """
+        if not (self.path.startswith(HANDLER) and self.shares_superstep(other)):
+            return False
+        handled = self.path.removeprefix(HANDLER)
+        is_only_index = handled.startswith("[")
+        if is_only_index:
+            # The handler's own path ends with that index too.
+            return other.path.endswith(handled) and other != self
+        return other.path == handled
+
+
+TaskPosition = tuple[PositionSegment, ...]
+
+
+def is_within(position: TaskPosition, parent: TaskPosition, graph: str) -> bool:
+    """Whether a task is part of the graph with this name that the task at ``parent`` runs."""
+    depth = len(parent)
+    return len(position) > depth and position[:depth] == parent and position[depth].graph == graph
+
+
+def is_below(position: TaskPosition, task: TaskPosition) -> bool:
+    """Whether a position is that of a task, or of anything that the task runs."""
+    return position[: len(task)] == task
+
+
+def is_handled(made_at: TaskPosition, *, by: TaskPosition) -> bool:
+    """Whether the task at ``by`` is the error handler of the task at ``made_at``, or of one around it."""
+    parent = by[:-1]
+    handler = by[-1]
+    return is_within(made_at, parent, handler.graph) and handler.handles(made_at[len(parent)])
+
+
+def child_of(parent: TaskPosition, position: TaskPosition) -> ChildTaskId | None:
+    """The child of the task at ``parent`` within which a position is; None if there is no such child."""
+    if len(position) > len(parent) and is_below(position, parent):
+        return position[len(parent)].child
+    return None
+
+
+def without_numbers(position: TaskPosition) -> list[str]:
+    """A position without its supersteps and the numbers of its children.
+
+    A retry renumbers a task's children (see ``tracking/child_tasks.py``). This part of their positions is stable.
+    """
+    return [segment.node if segment.graph == CALLED else segment.path for segment in position]
+
+
+def first_difference(one: TaskPosition, other: TaskPosition) -> tuple[PositionSegment, PositionSegment] | None:
+    """The outermost segments in which two positions differ; None if one task is the other, or runs within it."""
+    for own, theirs in zip(one, other, strict=False):
+        if own != theirs:
+            return own, theirs
+    return None
+
+
+def common_parent(one: TaskPosition, other: TaskPosition) -> TaskPosition:
+    """The innermost task that contains both positions; empty if there is none."""
+    while not is_below(other, one):
+        one = one[:-1]
+    return one
+
+
+def are_parallel(one: TaskPosition, other: TaskPosition) -> bool:
+    """Whether two tasks, or the tasks around them, may run at once: they are different tasks of one superstep."""
+    apart = first_difference(one, other)
+    if apart is None:
+        return False
+    own, theirs = apart
+    if not own.shares_superstep(theirs):
+        return False
+    if own.graph == CALLED and own.child and theirs.child:
+        # A ``@task`` of another series runs after a failure, in place of the earlier one.
+        return own.child.series == theirs.child.series
+    # An error handler runs after its node, although within the same superstep.
+    return not (own.handles(theirs) or theirs.handles(own))
+
+
+def is_replaced(made_at: TaskPosition, *, by: TaskPosition) -> bool:
+    """Whether the task that starts at ``by`` takes the place of the one at ``made_at``, within their superstep."""
+    parent = by[:-1]
+    starting = by[-1]
+    if not is_within(made_at, parent, starting.graph):
+        return False
+
+    segment = made_at[len(parent)]
+    if segment != starting:
+        # The graph has gone back from an error handler to its node. A sibling keeps its result.
+        return segment.handles(starting)
+
+    # The same task runs again. Its children may continue from their stored results, except for a graph with a thread
+    # of its own, which starts over.
+    below = made_at[len(by) :]
+    return not below or below[0].graph.startswith(DETACHED)
+
+
+def is_from_step(made_at: TaskPosition, *, parent: TaskPosition, graph: str, step: int) -> bool:
+    """Whether a task belongs to this superstep of a graph, or to a later one."""
+    return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step

@@ -1,0 +1,105 @@
+"""``GuardedCheckpointer``: keeps a run from storing anything that would mislead the run that resumes it.
+
+- **A failed task stores no output.** A node's router runs in the node's task, after the node has written its update. If
+  the router raises, LangGraph stores that update with the error. On resume it takes the task for finished, finds no
+  edge to follow, and ends the run (langgraph#8834). Without the update, the task runs again.
+- **The saga learns first that a result was dropped.** Otherwise a run that resumes after a crash would take the repeat
+  of that call for a new call.
+- **A run stores nothing once it learns that another run holds its saga.**
+
+The application's checkpointer is not changed: the run gets this proxy in its config.
+"""
+
+import inspect
+from collections.abc import Collection, Sequence
+from functools import cached_property
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver, ChannelVersions, Checkpoint, CheckpointMetadata
+from typing_extensions import override
+
+from countermand.agents.langgraph.internals import without_partial_output
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller
+
+_Writes = Sequence[tuple[str, Any]]
+
+
+class GuardedCheckpointer(BaseCheckpointSaver[Any]):
+    """A proxy for the checkpointer of a run and its subgraphs. ``sync_state`` stores the call log in the saga."""
+
+    def __init__(
+        self, saver: "BaseCheckpointSaver[Any]", transaction: Transaction, sync_state: EngineWork[None]
+    ) -> None:
+        self._saver = saver
+        self._transaction = transaction
+        self._sync_state = sync_state
+
+    @override
+    def __getattribute__(self, name: str) -> Any:
+        # The base class has a default for every method, so ``__getattr__`` would never be asked.
+        if name.startswith("_") or name in vars(GuardedCheckpointer):
+            return super().__getattribute__(name)
+        return getattr(self._saver, name)
+
+    @override
+    def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "GuardedCheckpointer":
+        return GuardedCheckpointer(self._saver.with_allowlist(extra_allowlist), self._transaction, self._sync_state)
+
+    @override
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        if not self._prepare_write():
+            return config
+        return self._saver.put(config, checkpoint, metadata, new_versions)
+
+    @override
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        if not await self._aprepare_write():
+            return config
+        return await self._saver.aput(config, checkpoint, metadata, new_versions)
+
+    @override
+    def put_writes(self, config: RunnableConfig, writes: _Writes, task_id: str, task_path: str = "") -> None:
+        if self._prepare_write():
+            path = [task_path] if self._takes_task_path else []
+            self._saver.put_writes(config, without_partial_output(writes), task_id, *path)
+
+    @override
+    async def aput_writes(self, config: RunnableConfig, writes: _Writes, task_id: str, task_path: str = "") -> None:
+        if await self._aprepare_write():
+            path = [task_path] if self._atakes_task_path else []
+            await self._saver.aput_writes(config, without_partial_output(writes), task_id, *path)
+
+    # LangGraph still supports checkpointers from before it had ``task_path``.
+
+    @cached_property
+    def _takes_task_path(self) -> bool:
+        return "task_path" in inspect.signature(self._saver.put_writes).parameters
+
+    @cached_property
+    def _atakes_task_path(self) -> bool:
+        return "task_path" in inspect.signature(self._saver.aput_writes).parameters
+
+    def _prepare_write(self) -> bool:
+        """Bring the saga up to date if necessary, and return whether the run may write."""
+        if self._transaction.call_log.has_unsent_drops:
+            SyncCaller(self._transaction.engine.submit, self._sync_state).wait()
+        return not self._transaction.saga_client.is_taken_over
+
+    async def _aprepare_write(self) -> bool:
+        if self._transaction.call_log.has_unsent_drops:
+            await AsyncCaller(self._transaction.engine.submit, self._sync_state).wait()
+        return not self._transaction.saga_client.is_taken_over

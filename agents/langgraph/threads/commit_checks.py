@@ -1,0 +1,132 @@
+"""The last checks of a run that has reached its end: the application's ``check``, and the session's limit.
+
+Both come before the commit and before the queued calls. Either one can keep the saga from committing.
+"""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable
+
+from countermand.agents.langgraph.deduplication.refused_calls import replacements_in
+from countermand.agents.langgraph.options import CommitCheck
+from countermand.agents.langgraph.threads.branches import spent_by_others, spent_on
+from countermand.agents.langgraph.threads.thread import GraphThread
+from countermand.agents.langgraph.transaction.commit import why_unfinished
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.client.loop_bridge import WaitingCaller, blocking
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.policy import Limit, Policy
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.policy.limits import check_session
+from countermand.saga.recovery.saga_reader import read_saga
+
+
+def session_limit(transaction: Transaction) -> Limit:
+    """The limit on what all runs of a transaction's thread may spend together."""
+    return (transaction.options.policy or Policy()).limits.session
+
+
+async def check_session_limit(
+    transaction: Transaction, thread: GraphThread, caller: WaitingCaller, *, since: str
+) -> None:
+    """Abort a run that exceeds the session's limit together with the runs that have overlapped with it.
+
+    Say the limit is 100, and two runs of a thread spend 60 each at the same time. The policy of each lets its call
+    pass. A run checks again once its last call and checkpoint are done, so the later one sees all 120.
+
+    Args:
+        transaction: The run's transaction.
+        thread: The run's thread.
+        caller: Uses the checkpointer.
+        since: The thread's newest checkpoint before the run began.
+    """
+    limit = session_limit(transaction)
+    if not (transaction.call_log.effects() and limit.is_set):
+        return
+    by_saga = await spent_on(thread, transaction, caller, since=since)
+    own = by_saga.get(transaction.saga_client.id, ())
+    session = transaction.earlier.merged(spent_by_others(by_saga, transaction.saga_client.id))
+    # An expense of this saga that ``earlier`` has too must not count twice.
+    others = [expense for expense in session.spent if expense not in own]
+    try:
+        check_session(limit, others, own)
+    except PolicyRefused as refusal:
+        decision = transaction.call_log.requested_outcome
+        if not decision.abort_reason:
+            decision.abort(f"another run of this thread has spent too: {refusal}")
+
+
+def needs_check(transaction: Transaction, *, is_own: bool) -> bool:
+    """Whether to run the ``check``: only if the caller would otherwise take the run's answer as final.
+
+    That includes a run without any effect, since a model may claim effects that it never had.
+
+    Args:
+        transaction: The run's transaction.
+        is_own: Whether the transaction ends with the run. A block around the run may still complete its work.
+    """
+    call_log = transaction.call_log
+    if transaction.options.dry_run or transaction.next_deadline():
+        # The check would look for effects that a dry run has not had, or that a later message may add.
+        return False
+    if transaction.state.failure or transaction.saga_client.ended or call_log.requested_outcome.abort_reason:
+        # The saga does not commit in any case.
+        return False
+    # Unfinished work is rolled back in any case too, if it has effects and the default ``rollback`` applies.
+    has_effects_to_undo = is_own and transaction.options.is_strict and bool(call_log.effects())
+    return not (has_effects_to_undo and why_unfinished(call_log))
+
+
+async def check_result(check: CommitCheck, state: object, transaction: Transaction, caller: WaitingCaller) -> None:
+    """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
+    decision = transaction.call_log.requested_outcome
+    seconds = transaction.saga_client.start.lease.total_seconds()
+    report = await _report_with_reused_steps(transaction)
+
+    async def awaited(verdict: Awaitable[bool]) -> bool:
+        return await asyncio.wait_for(verdict, seconds)
+
+    def in_sync_run() -> object:
+        verdict = check(state, report)
+        return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
+
+    async def in_async_run() -> object:
+        # A sync check must not block the application's event loop.
+        verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+        return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
+
+    # A thread can't be stopped, but the rollback need not wait for it.
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            passed = await caller.call(in_sync_run, in_async_run)
+    except Exception as error:
+        failure = "took too long" if limit.expired() else f"raised {type(error).__name__}: {as_one_line(error)}"
+        decision.fail_check(masked_for_log(f"the check {failure}"))
+        raise
+    if not passed:
+        decision.fail_check(f"the check returned {passed!r}")
+
+
+async def _report_with_reused_steps(transaction: Transaction) -> SagaReport:
+    """Return the saga's report, preceded by the steps of the earlier sagas whose results the run has used.
+
+    A run has such steps if it is replayed, or if it is finished after its pivot. The check has to find those effects.
+    """
+    remote = transaction.saga_client
+    call_log = transaction.call_log
+    report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
+    report = report.model_copy(update={"replacements": replacements_in(call_log.records)})
+
+    earlier_sagas = [call_log.finishes] if call_log.finishes else []
+    for record in call_log.records:
+        is_reused = record.committed_in and not record.released
+        if is_reused and record.committed_in not in earlier_sagas:
+            earlier_sagas.append(record.committed_in)
+
+    for saga_id in earlier_sagas:
+        earlier = await read_saga(await transaction.engine.client(), saga_id)
+        report = report.model_copy(update={"steps": (*earlier.as_report().steps, *report.steps)})
+    return report

@@ -1,0 +1,323 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Lets a request take effect once, however often it is delivered.
+
+A client that gets no reply sends its request again. The ``idempotency_key`` in a run's config identifies the request::
+
+    invoke("Book Oslo", key="k1")    the graph runs; its saga commits, and keeps the run's result
+    invoke("Book Oslo", key="k1")    the graph does not run; the caller gets the kept result
+
+A resume value can be delivered twice, too. The duplicate must not resume the next interrupt.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass, replace
+from typing import Any, NamedTuple, cast
+
+from langchain_core.messages import BaseMessage, convert_to_messages, message_to_dict, messages_from_dict
+from langchain_core.runnables import RunnableConfig
+from langgraph.types import Command, Interrupt
+from pydantic import BaseModel, JsonValue
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.internals import AnyGraph, configured, with_runtime
+from countermand.agents.langgraph.threads.branches import branches
+from countermand.agents.langgraph.threads.previous_saga import is_open, is_over
+from countermand.agents.langgraph.threads.thread import CheckpointSagaRef, GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.transaction.rollback_notices import last_turn
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.audit.entries import digest
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.idempotency.requests import IdempotentRequest, check_key
+from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.masking import masked_json
+from countermand.saga.model.sizes import json_bytes
+from countermand.saga.model.types import JsonObject, Principal
+from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_json, as_plain
+
+_MAX_BYTES = 250_000
+"""The largest result that is kept. A result travels with the commit, and is written into the saga's record."""
+
+_HIDDEN = "**********"
+"""How pydantic shows the value of a secret."""
+
+
+class FinalRunOutput(NamedTuple):
+    """What a run has ended with."""
+
+    state: dict[str, Any]
+    interrupts: tuple[Interrupt, ...] = ()
+
+
+@dataclass(frozen=True)
+class RunArguments:
+    """The arguments of ``invoke`` or ``stream``, and the kept results of their graph.
+
+    ``is_streamed`` is False for ``invoke``, which always reads the run to its end.
+    """
+
+    graph: AnyGraph
+    input: object
+    config: RunnableConfig
+    context: object
+    output_keys: str | Sequence[str]
+    results: "RunResultSerializer"
+    is_streamed: bool
+
+
+class RequestDeduplicator:
+    """Recognizes a run that repeats a request, or that repeats the answer to an interrupt.
+
+    Attributes:
+        key: The idempotency key in the run's config.
+        resumed_by: If the run is an answer, the names by which its repeat is recognized.
+        undoes: Whether a fork revokes the sagas that it leaves behind (``on_fork="undo"``).
+    """
+
+    def __init__(
+        self, transaction: Transaction, thread: GraphThread | None, start: RunArguments, *, undoes: bool
+    ) -> None:
+        key = configured(start.graph, start.config, "idempotency_key")
+        self.key = None if key is None else check_key(key)
+        self.resumed_by: list[str] = []
+        self.undoes = undoes
+        self._transaction = transaction
+        self._thread = thread
+        self._start = start
+
+    async def principal(self, caller: WaitingCaller) -> Principal:
+        """Return the principal for whom the run acts."""
+        source = self._transaction.options.principal
+        if callable(source):
+            # The function is the application's, and may read its context variables.
+            start = self._start
+            return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
+        return source or self._transaction.saga_client.start.principal
+
+    async def first_result(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> FinalRunOutput | None:
+        """Return the result of the first delivery; None if this run is the first, and has begun the saga of its key."""
+        transaction = self._transaction
+        thread = self._thread
+        request = await self._request(caller)
+        if thread and origin and await self._resumes(thread, origin.saga_ref, request, caller):
+            await self._resume_once(thread, origin.saga_ref, request, caller)
+        elif request is not None:
+            await transaction.claim(request, caller)
+
+        if transaction.original_outcome is None:
+            return None
+        return await self.result_of(transaction.original_outcome, caller)
+
+    async def keep(self, output: Any, caller: WaitingCaller) -> None:  # noqa: ANN401 - whatever the graph returns
+        """Store the run's output for the commit, if the saga's request has an idempotency key.
+
+        The saga's id shows that, since the run that resumes a request need not pass its key again.
+        """
+        if not self._transaction.saga_client.id.startswith(REQUEST):
+            return
+        state = _as_state(output, self._start.output_keys)
+        self._transaction.answer = await caller.call(self._start.results.kept, None, state, self._thread_id)
+
+    @property
+    def _thread_id(self) -> str | None:
+        return self._thread.id if self._thread else None
+
+    async def _request(self, caller: WaitingCaller) -> IdempotentRequest | None:
+        """Describe the request that the run delivers; None if it has no key."""
+        if self.key is None:
+            return None
+        asked = self._start.input
+        if asked is None and self._thread:
+            # The checkpoint says which answer a run without input regenerates.
+            asked = self._thread.checkpoint_id
+        content = await caller.call(input_digest, None, self._start.graph, asked)
+        return IdempotentRequest(self.key, self._transaction.engine.task_queue, await self.principal(caller), content)
+
+    async def _resumes(
+        self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
+    ) -> bool:
+        """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
+        transaction = self._transaction
+        given = self._start.input
+        answers_interrupt = getattr(given, "resume", None) is not None
+        if answers_interrupt:
+            return True
+        if request is None:
+            # Without a key, only an answer can be recognized as a repeat.
+            return False
+        if given is None:
+            # A run from an older checkpoint, with a new key, asks for another answer.
+            regenerates = thread.checkpoint_id and not saga_ref.saga.startswith(request.name)
+            return not (regenerates and await is_over(transaction, saga_ref))
+        if isinstance(given, Command):
+            # A command with only an update or a ``goto`` belongs to the last request while that is under way.
+            return not await is_over(transaction, saga_ref)
+        # New messages are a new request, unless they deny a call of the open saga by answering in its tool's place.
+        return await thread.is_answered_by(given, caller) and await is_open(transaction, saga_ref)
+
+    async def _resume_once(
+        self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
+    ) -> None:
+        """Detect a duplicate resume value, which must neither resume the next interrupt nor fork the thread."""
+        transaction = self._transaction
+        if self._start.input is None:
+            # Such a run only continues, and has no answer that could count twice.
+            return
+        names = await self._name_answer(thread, saga_ref, request, caller)
+        if not names:
+            return
+
+        earlier_answers = set(saga_ref.resumed_by)
+        remote = transaction.saga(saga_ref.saga)
+        progress = await remote.progress()
+        if progress is not None:
+            # The saga has the names too, since a task can ask again without writing a checkpoint.
+            earlier_answers.update(CallLog.of(progress).resumed_by)
+        if earlier_answers.isdisjoint(names):
+            return
+
+        # The answer is a repeat. With ``first`` set, the graph does not run, and the caller gets the earlier result.
+        first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
+        transaction.original_outcome = OriginalRequestOutcome(names[0], first.report if first else None, {}, [])
+
+    async def _name_answer(
+        self, thread: GraphThread, saga_ref: CheckpointSagaRef, request: IdempotentRequest | None, caller: WaitingCaller
+    ) -> list[str]:
+        """Set ``resumed_by``, and return those of its names that would show this delivery to be a repeat."""
+        names: list[str] = []
+        # The ids of a request's sagas begin with its name. A client may pass that request's key again with each
+        # answer, so such a key does not tell answers apart.
+        if request and not saga_ref.saga.startswith(request.name):
+            self.resumed_by.append(request.name)
+            names.append(request.name)
+
+        if thread.checkpoint_id and self.undoes:
+            # A duplicate would fork at that checkpoint and revoke the first saga, so also identify it by its content.
+            answer_at_checkpoint = [thread.checkpoint_id, self._start.input]
+            name = await caller.call(input_digest, None, self._start.graph, answer_at_checkpoint)
+            self.resumed_by.append(name)
+            # At the newest checkpoint, the same value may be meant for the task's next interrupt.
+            found = await branches(thread, caller, start=thread.start)
+            if found.others:
+                names.append(name)
+        return names
+
+    async def result_of(self, first: OriginalRequestOutcome, caller: WaitingCaller) -> FinalRunOutput:
+        """Read the first delivery's result from its saga, or else from its thread. Raises if neither has it."""
+        if first.answer:
+            return FinalRunOutput(await caller.call(self._start.results.restored, None, first.answer, self._thread_id))
+
+        saga_id = first.report.id if first.report else None
+        if self._thread is not None:
+            head = replace(self._thread, checkpoint_id=None)
+            origin = await head.origin(caller)
+            # The thread's state is that result only if no other request has run since.
+            if origin and saga_id in {None, origin.saga_ref.saga, origin.saga_ref.finishes}:
+                state = await head.state(caller)
+                return FinalRunOutput(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
+
+        why = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
+        raise CountermandError(f"the request was not repeated: its saga {saga_id} {why}")
+
+
+def _as_state(output: Any, keys: str | Sequence[str]) -> dict[str, Any]:  # noqa: ANN401
+    """An output by its keys. For a single key, as that of an ``@entrypoint``, LangGraph gives the bare value."""
+    if isinstance(keys, str):
+        return {keys: output}
+    return {**(output or {})}
+
+
+def input_digest(graph: AnyGraph, given: object) -> str:
+    """The digest of what a run is asked to do. Message ids don't count: each delivery may make new ones."""
+    plain = to_jsonable_python(_without_ids(given), fallback=lambda value: type(value).__name__, bytes_mode="base64")
+    return digest(repr([graph.name, _sorted(plain)]))
+
+
+def _without_ids(value: object, name: object = None) -> object:
+    """Convert an input to plain data without the ids of its messages. ``name`` is the key that holds the value."""
+    if name == "messages":
+        # A message may be given as a text, a dict or an object, and is the same in each form.
+        with suppress(ValueError, NotImplementedError):
+            value = convert_to_messages(cast("Any", value if isinstance(value, list) else [value]))
+    match value:
+        case BaseMessage():
+            return value.model_dump(exclude={"id"})
+        case Mapping() | BaseModel():
+            return {str(key): _without_ids(item, key) for key, item in dict(value).items()}
+        case list() | tuple():
+            return [*map(_without_ids, value)]
+        case set() | frozenset():
+            return sorted(map(repr, value))
+        case _ if is_dataclass(value):
+            return _without_ids({field.name: getattr(value, field.name) for field in fields(value)})
+        case _:
+            return value
+
+
+def _sorted(value: JsonValue) -> object:
+    """Sort the keys of all objects, so that their order does not change a digest."""
+    if isinstance(value, dict):
+        return {name: _sorted(value[name]) for name in sorted(value)}
+    return [*map(_sorted, value)] if isinstance(value, list) else value
+
+
+class RunResultSerializer:
+    """Converts the results of one graph to JSON and back, for the repeats of its requests.
+
+    As with a tool's result, stored data can't make this process load a class: it only chooses among known ones.
+    """
+
+    def __init__(self, graph: AnyGraph) -> None:
+        self._graph = graph
+        self._results: dict[str, AnyResultSerializer] = {}
+
+    def kept(self, state: dict[str, Any], thread: str | None) -> JsonObject:
+        """A state without its secrets, and without its oldest messages if it is large; empty if it is too large."""
+        state = {name: _without_secrets(value, name) for name, value in state.items()}
+        while True:
+            kept = {name: self._of(name).record(value).model_dump(mode="json") for name, value in state.items()}
+            if json_bytes({**kept}) <= _MAX_BYTES:
+                return {"state": {**kept}, "thread": thread}
+            messages = state.get("messages")
+            if not isinstance(messages, list) or len(messages) <= 1:
+                return {}
+            state["messages"] = messages[len(messages) // 2 :]
+
+    def restored(self, answer: JsonObject, thread: str | None) -> dict[str, Any]:
+        """The state that was ``kept``. Another thread does not get the earlier turns of the first one."""
+        kept: Any = answer["state"]
+        state = {name: self._restored(name, UntypedResult.model_validate(value)) for name, value in kept.items()}
+        messages = state.get("messages")
+        if thread != answer["thread"] and isinstance(messages, list):
+            state["messages"] = messages[last_turn(messages) :]
+        return state
+
+    def _restored(self, name: str, recorded: UntypedResult) -> object:
+        try:
+            return self._of(name).restore(recorded)
+        except ToolError:
+            # Its class has changed, or is neither declared in the state nor was returned in this process.
+            return as_plain(recorded)
+
+    def _of(self, name: str) -> AnyResultSerializer:
+        """Return the converter for a field of the state, which knows the classes that the field is declared with."""
+        if name not in self._results:
+            declared = getattr(self._graph.channels.get(name), "ValueType", Any)
+            self._results[name] = AnyResultSerializer(Any if name == "messages" else declared)
+        return self._results[name]
+
+
+def _without_secrets(value: object, name: str) -> object:
+    """Mask the secrets in a field of the state. A value without any is returned as it is, and so keeps its class."""
+    if isinstance(value, list):
+        return [_without_secrets(item, name) for item in value]
+    plain: Any = as_json(message_to_dict(value) if isinstance(value, BaseMessage) else value)
+    masked: Any = masked_json(plain, name)
+    # Pydantic has hidden a ``SecretStr`` in ``plain`` already, but ``value`` still has the secret.
+    if masked == plain and _HIDDEN not in str(plain):
+        return value
+    return messages_from_dict([masked])[0] if isinstance(value, BaseMessage) else masked

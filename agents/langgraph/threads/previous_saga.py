@@ -1,0 +1,391 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false
+"""What a new run does with the saga that its thread's checkpoint names.
+
+New input ends that saga (``catch_up``). Input that resumes the checkpoint's run continues the saga (``resume``), which
+may have ended meanwhile::
+
+    the saga                       the resumed run
+    never began                    begins it, under the same id
+    is open                        takes it over
+    has committed, or was kept     gets the results of its calls; a new call is a step of another saga
+    has stopped after its pivot    finishes the work in a second saga, and then commits both
+    was rolled back                raises ``SagaRolledBack``, unless the checkpoint precedes all of its calls
+
+A run's second saga has the id of the first in ``CheckpointSagaRef.finishes``. A transaction may have started a saga
+before its run begins: in a block after an effect, or with an idempotency key. ``progress()`` only reads a saga, whereas
+``resume()`` takes it over; both return None if the saga does not exist.
+"""
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import takewhile
+
+from langgraph.types import StateSnapshot
+
+from countermand.agents.langgraph.calls.step_call import is_for_pending
+from countermand.agents.langgraph.deduplication.across_sagas import continuation_of, report_of_run, rest_of
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.deduplication.call_record import CallRecord
+from countermand.agents.langgraph.threads.thread import (
+    REMEMBERED,
+    CheckpointSagaRef,
+    StartingCheckpoint,
+    without_repeats,
+)
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.idempotency.requests import next_attempt
+from countermand.saga.model.errors import CountermandError, SagaRolledBack
+from countermand.saga.model.ids import REQUEST
+from countermand.saga.model.reports import (
+    LASTING,
+    UNFINISHED,
+    CauseKind,
+    RollbackCause,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+    keeps_calls,
+    undid_nothing,
+)
+from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.residuals_client import awaits_decision
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
+from countermand.saga.recovery.undo_saga import revoked_among
+from countermand.saga.workflows.messages import ResumeState, TransactionResult
+from countermand.tools import name_index
+from countermand.tools.adapters.saga_tool import error_in
+
+_NEW_INPUT = RollbackCause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
+_FIRST_PART_UNDONE = RollbackCause(kind=CauseKind.NOT_COMMITTED, message="an operator has undone its first part")
+
+
+async def awaits_provider(transaction: Transaction, state: StateSnapshot, saga_ref: CheckpointSagaRef) -> bool:
+    """Whether the thread's saga is open, and its run is interrupted for nothing but steps whose results come later."""
+    if not state.interrupts or not all(map(is_for_pending, state.interrupts)):
+        return False
+    last_answers = takewhile(lambda message: message.type != "ai", reversed(state.values["messages"]))
+    if any(map(error_in, last_answers)):
+        # Say a middleware has answered a parallel call with an error. ``CompletionTracker`` looks for such answers only
+        # at the end of the messages, so behind a new message that call would not count as refused.
+        return False
+    return await is_open(transaction, saga_ref)
+
+
+async def is_open(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool:
+    """Whether a transaction could continue the saga of a checkpoint."""
+    if saga_ref.saga == transaction.saga_client.id or transaction.saga_client.started:
+        # A transaction has one saga, so it can only continue a run that has paused within that saga.
+        return saga_ref.run in transaction.call_log.paused
+    progress = await transaction.saga(saga_ref.saga).progress()
+    return progress is not None and progress.ended is None
+
+
+async def is_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool:
+    """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
+    if saga_ref.finishes:
+        # Whatever has happened to the second saga, a run from here belongs to the work of the first.
+        return False
+    progress = await transaction.saga(saga_ref.saga).progress()
+    if progress is None:
+        return True
+    return progress.ended is not None and progress.ended.report.state in {*LASTING, SagaState.COMPENSATED}
+
+
+def is_unresolved(report: SagaReport) -> bool:
+    """Whether a saga is still being undone, or needs an operator."""
+    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+
+
+# New input.
+
+
+async def catch_up(transaction: Transaction, saga_ref: CheckpointSagaRef) -> tuple[list[SagaReport], CheckpointSagaRef]:
+    """Prepare a thread for new input: end its last saga, and find out what has happened to its earlier ones.
+
+    A rollback may have finished since the thread's last run, or an operator may have revoked a saga. Unless the thread
+    learns of that, its model still tells the user that the flight is booked.
+
+    Returns:
+        The reports for which the thread needs a notice, and the thread's updated saga ref.
+    """
+    ended = await _continue_or_end(transaction, saga_ref)
+    client = await transaction.engine.client()
+    # By saga. Of two reports of one saga, the later one counts.
+    news = {report.id: report for report in ended}
+
+    unresolved: list[str] = []
+    just_unresolved = [report.id for report in ended if is_unresolved(report)]
+    for saga_id in without_repeats(*saga_ref.unresolved, *just_unresolved):
+        with suppress(SagaNotFound):
+            report = await _current_report(transaction, saga_id)
+            # A saga that needs an operator is in both lists: its rollback is over, but its report may still change.
+            if report.state not in UNFINISHED:
+                news[report.id] = report
+            if report.state in UNFINISHED or await awaits_decision(client, saga_id):
+                unresolved.append(saga_id)
+
+    # A saga without steps has nothing that could be revoked.
+    just_committed = [report.id for report in news.values() if report.steps and report.state in LASTING]
+    committed = [*saga_ref.committed, *just_committed][-REMEMBERED:]
+    if committed:
+        for revoked in await revoked_among(client, committed):
+            news[revoked.id] = revoked
+            if is_unresolved(revoked):
+                unresolved.append(revoked.id)
+
+    still_committed = tuple(saga_id for saga_id in committed if saga_id not in news or news[saga_id].state in LASTING)
+    # The approvals that a fork has required (``asks``) apply only until the thread's next message.
+    saga_ref = saga_ref.model_copy(update={"committed": still_committed, "unresolved": tuple(unresolved), "asks": ()})
+    return [report for report in news.values() if _needs_notice(report)], saga_ref
+
+
+def _needs_notice(report: SagaReport) -> bool:
+    """Whether a saga has not done all that its run's messages say: it was rolled back, or kept unfinished."""
+    return report.state is not SagaState.COMMITTED and not undid_nothing(report)
+
+
+async def _continue_or_end(transaction: Transaction, saga_ref: CheckpointSagaRef) -> list[SagaReport]:
+    """Continue the thread's saga if it waits for a message, or else end it. Returns the reports of its run's sagas."""
+    remote = transaction.saga(saga_ref.saga)
+    if saga_ref.may_stay_open and not transaction.saga_client.started and await remote.progress_if_awaiting_message():
+        progress = await remote.resume(force=False)
+        if progress is not None and progress.awaits_message:
+            transaction.inherit(saga_ref.earlier)
+            await _adopt(transaction, remote, progress)
+            return []
+
+    reports: list[SagaReport] = []
+    while ended := await remote.end(_NEW_INPUT):
+        reports.append(ended.report)
+        transaction.inherit(ended.session)
+        if not keeps_calls(ended.report):
+            break
+        # The run of a kept saga may have been resumed in another saga, which has written no checkpoint yet.
+        remote = transaction.saga(continuation_of(remote.id))
+    if not reports:
+        # The last run had no saga, so only its saga ref says what the thread has spent and read.
+        transaction.inherit(saga_ref.earlier)
+    return reports
+
+
+# A run that is resumed.
+
+
+async def resume(transaction: Transaction, origin: StartingCheckpoint) -> CheckpointSagaRef:
+    """Make the checkpoint's saga the transaction's. If that saga was rolled back, so is the transaction.
+
+    Returns:
+        The thread's updated saga ref.
+
+    Raises:
+        CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
+        RunInProgress: The input is an answer, and another run is at work in that saga.
+    """
+    saga_ref = origin.saga_ref
+    # A transaction has one saga. If it has begun one, it must have no calls yet, and the run must need no other. That
+    # is so for an answer which is regenerated with a new idempotency key.
+    if transaction.saga_client.started and (transaction.call_log.records or not await is_over(transaction, saga_ref)):
+        raise CountermandError(
+            "a run that is resumed continues its own saga, but this transaction() already has another: resume the "
+            "run before the block's first effect, in a block without an idempotency_key"
+        )
+
+    remote = transaction.saga(saga_ref.saga)
+    progress = await remote.resume(force=not origin.is_answered)
+    transaction.inherit(saga_ref.earlier)
+    if progress is None:
+        return await _resume_without_saga(transaction, origin)
+    if progress.ended is None:
+        await _resume_open(transaction, saga_ref, remote, progress)
+        return saga_ref
+    return await _resume_ended(transaction, origin, progress, progress.ended)
+
+
+async def _resume_without_saga(transaction: Transaction, origin: StartingCheckpoint) -> CheckpointSagaRef:
+    """Resume a run whose saga Temporal does not have: the run had no step, or its history was deleted."""
+    saga_ref = origin.saga_ref
+    if saga_ref.finishes:
+        # The run was to finish a stopped saga, and had no step. So this run tries to finish that saga again.
+        return await resume(transaction, origin.with_saga_ref(saga=saga_ref.finishes, finishes=""))
+
+    age = datetime.now(UTC) - origin.written
+    if age > await retention(await transaction.engine.client()):
+        raise CountermandError(
+            "the checkpoint is older than Temporal's retention period, so its effects may have been undone: send "
+            "new input"
+        )
+    if not transaction.saga_client.started:
+        transaction.switch_to(transaction.saga(saga_ref.saga))
+    return saga_ref
+
+
+async def _resume_open(
+    transaction: Transaction, saga_ref: CheckpointSagaRef, remote: SagaClient, progress: ResumeState
+) -> None:
+    """Take over an open saga. Raises ``SagaRolledBack`` if it was to finish a saga that has been undone since."""
+    if saga_ref.finishes:
+        first_part = await _current_report(transaction, saga_ref.finishes)
+        is_intact = first_part.state is SagaState.COMMITTED or can_go_forward(first_part)
+        if not is_intact:
+            # This run holds the lease now, and so need not wait for it.
+            remote.mark_started()
+            await remote.end(_FIRST_PART_UNDONE)
+            raise SagaRolledBack(await report_of_run(await transaction.engine.client(), saga_ref.finishes))
+
+    await _adopt(transaction, remote, progress)
+    if not progress.paused:
+        # An earlier resume has crashed before it could tell which of the paused tasks have continued.
+        transaction.call_log.unfinished.dismiss_waiting(saga_ref.run)
+
+
+async def _resume_ended(
+    transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, ended: TransactionResult
+) -> CheckpointSagaRef:
+    """Resume a run whose saga has ended. The table at the top of this module has the cases."""
+    saga_ref = origin.saga_ref
+    report = ended.report
+    if _may_have_changed(report):
+        report = await _current_report(transaction, saga_ref.saga)
+
+    if report.state in LASTING and not _has_dropped_calls(progress):
+        transaction.inherit(ended.session)
+        origin = origin.with_saga_ref(committed=without_repeats(*saga_ref.committed, saga_ref.saga))
+        return await _reuse_calls(transaction, origin, progress, is_kept=report.state is SagaState.KEPT)
+
+    if can_go_forward(report) and _can_be_finished(progress):
+        return await _go_forward(transaction, origin, progress, ended)
+
+    if saga_ref.finishes:
+        # The second saga has failed too. The run can't start over, since the first has passed its pivot.
+        raise SagaRolledBack(await report_of_run(await transaction.engine.client(), saga_ref.finishes))
+
+    if undid_nothing(report) or _precedes_calls(origin, progress):
+        await _start_over(transaction, saga_ref)
+        return saga_ref
+
+    if transaction.saga_client.started:
+        raise SagaRolledBack(report)
+    # With that saga as its own, the transaction reports the rollback as it would any other.
+    transaction.switch_to(transaction.saga(saga_ref.saga))
+    transaction.saga_client.ended = ended.model_copy(update={"report": report})
+    return saga_ref
+
+
+def _may_have_changed(report: SagaReport) -> bool:
+    """Whether a saga's report must be read again, since an operator may have revoked or resolved it after its end."""
+    if keeps_calls(report):
+        return True
+    # A saga that was held after the restore of a backup stays stopped for its run, whatever an operator decides. A
+    # resumed run would repeat calls that the operator has accepted.
+    was_restored = report.cause is not None and report.cause.kind is CauseKind.RESTORED
+    return report.state is SagaState.NEEDS_ATTENTION and not was_restored
+
+
+async def _reuse_calls(
+    transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, *, is_kept: bool
+) -> CheckpointSagaRef:
+    """Give a run the results of its checkpoint's saga, whose effects stay. Any new call is a step of another saga."""
+    saga_ref = origin.saga_ref
+    continuation = transaction.saga(continuation_of(saga_ref.saga))
+    if is_kept and await continuation.progress() is not None:
+        # An earlier resume has begun that other saga already.
+        return await resume(transaction, origin.with_saga_ref(saga=continuation.id))
+
+    if is_kept and not origin.is_named:
+        # The run continues where it has stopped. One that names its checkpoint is a replay.
+        if not transaction.saga_client.started:
+            transaction.switch_to(continuation)
+        transaction.call_log.continue_kept(progress, saga_ref.saga)
+        transaction.call_log.unfinished.dismiss_waiting(saga_ref.run)
+    else:
+        transaction.call_log.load(progress, committed_in=saga_ref.saga)
+
+    if saga_ref.finishes:
+        # Its process may have died between the two commits.
+        await transaction.saga(saga_ref.finishes).finish_by(saga_ref.saga)
+    return saga_ref
+
+
+async def _go_forward(
+    transaction: Transaction, origin: StartingCheckpoint, progress: ResumeState, ended: TransactionResult
+) -> CheckpointSagaRef:
+    """Let a second saga do the rest of a run that has stopped after its pivot, and so can't be rolled back."""
+    saga_ref = origin.saga_ref
+    # Its id is derived from the first saga's, so that runs which resume at the same time share their calls.
+    rest = transaction.saga(rest_of(saga_ref.saga))
+    if await rest.progress() is not None:
+        return await resume(transaction, origin.with_saga_ref(saga=rest.id, finishes=saga_ref.saga))
+
+    transaction.switch_to(rest)
+    transaction.inherit(ended.session)
+    transaction.inherited_spending = ended.carried.renamed(name_index.new_names())
+    transaction.call_log.load(progress, finishes=saga_ref.saga)
+    transaction.continue_for(progress.principal)
+    return saga_ref.model_copy(update={"unresolved": without_repeats(*saga_ref.unresolved, saga_ref.saga)})
+
+
+async def _start_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> None:
+    """Let a run begin another saga. If the last one had a key, a later delivery of that request must find this one."""
+    if not saga_ref.saga.startswith(REQUEST) or transaction.saga_client.started:
+        return
+    attempt = transaction.saga(next_attempt(saga_ref.saga))
+    if await attempt.progress() is None:
+        transaction.switch_to(attempt)
+
+
+async def _adopt(transaction: Transaction, remote: SagaClient, progress: ResumeState) -> None:
+    """Make an open saga the transaction's, with its calls and its principal, and keep its lease from now on."""
+    transaction.switch_to(remote)
+    remote.mark_started()
+    transaction.call_log.load(progress)
+    # If the run was cancelled meanwhile, the lease has to run out.
+    if not transaction.is_finished:
+        await remote.hold()
+    transaction.continue_for(progress.principal)
+
+
+async def _current_report(transaction: Transaction, saga_id: str) -> SagaReport:
+    saga = await read_saga(await transaction.engine.client(), saga_id)
+    return saga.as_report()
+
+
+def _has_dropped_calls(progress: ResumeState) -> bool:
+    """Whether a kept saga dropped a queued call. The graph assumes that the call was made, and would not repeat it."""
+    if progress.ended is None or not keeps_calls(progress.ended.report):
+        return False
+    queued = [
+        record for record in CallLog.of(progress).records if record.traits.uses_outbox and not record.committed_in
+    ]
+    return any(record.identity not in progress.done and not record.refusal for record in queued)
+
+
+def _can_be_finished(progress: ResumeState) -> bool:
+    """Whether a second saga can finish a stopped run. Not if a queued call was dropped, which it counts as made."""
+    call_log = CallLog.of(progress)
+    if call_log.finishes:
+        # This saga is itself the second part of a run, and a run has at most two.
+        return False
+    return all(record.identity in progress.done or record.committed_in for record in call_log.effects())
+
+
+def _precedes_calls(origin: StartingCheckpoint, progress: ResumeState) -> bool:
+    """Whether the checkpoint predates all calls of a fully compensated saga, so that a run can start over from it."""
+    if progress.ended is None or progress.ended.report.state is not SagaState.COMPENSATED:
+        return False
+    call_log = CallLog.of(progress)
+    if call_log.continues_kept:
+        # The run also has the calls of an earlier, kept saga. A run that starts over would not know of those.
+        return False
+    # A checkpoint also holds the results of the next superstep's finished tasks.
+    last_known_step = origin.step + 1 + origin.edits
+
+    def is_later(record: CallRecord) -> bool:
+        if not record.position:
+            # A block has made this call outside the graph, so no run would make it again.
+            return False
+        outermost = record.position[0]
+        return outermost.graph == origin.saga_ref.run and outermost.step > last_known_step
+
+    return all(map(is_later, call_log.records))

@@ -1,0 +1,86 @@
+"""Checks that a run can safely resume on a new release of the application's code.
+
+Say a run has booked a flight, and waits at the node ``ask``. A release renames that node. LangGraph would find nothing
+to run, and end without an error, and without the hotel. Or the release removes ``book_flight``, so that nothing could
+undo the flight; or ``book_hotel``, which the model has just asked for. Or it renames an argument of ``book_flight``, so
+that a node which runs again would not find its earlier call, and would book again. In each case the run is not resumed.
+Its saga stays open for a release that has the node and the tools.
+
+Only an open saga can be held. Say a user regenerates an answer whose saga booked a flight and committed, and a release
+has changed ``book_flight`` since. The model's new call no longer matches the earlier one, and would book again. So that
+call needs an approval.
+"""
+
+from langchain_core.runnables import RunnableConfig
+
+from countermand.agents.langgraph.deduplication.across_sagas import ResidualEffects
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.deduplication.call_record import CallRecord
+from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.agents.langgraph.threads.thread import GraphThread
+from countermand.agents.langgraph.tool_arguments import changed_parameters
+from countermand.agents.langgraph.transaction.commit import KEEP_NODES
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.model.errors import IncompatibleRelease
+from countermand.tools import name_index
+
+
+async def check_release(
+    thread: GraphThread, at: RunnableConfig, call_log: CallLog, tools: GraphTools, caller: WaitingCaller
+) -> None:
+    """Raise ``IncompatibleRelease`` if this code lacks a node that a checkpoint waits for, or a tool of its run.
+
+    Args:
+        thread: The run's thread, with the graph as this code defines it.
+        at: The checkpoint from which the run would continue.
+        call_log: The calls that the run has made, or waits to make.
+        tools: Those of the graph.
+        caller: Uses the checkpointer.
+    """
+    if nodes := await thread.missing_nodes(thread.graph, at, caller):
+        raise IncompatibleRelease(
+            f"the run has yet to continue at the node {nodes[0]!r}, which the graph no longer has, so it was not "
+            f"resumed: {KEEP_NODES}"
+        )
+    check_tools(call_log, tools)
+
+
+def check_tools(call_log: CallLog, tools: GraphTools) -> None:
+    """Raise ``IncompatibleRelease`` if this code lacks a tool of an open saga, or has changed its parameters."""
+    # Unless ``is_shared``, a tool is declared only while its node runs, so no process has it at this point. A
+    # ``superseded`` call, such as a read, needs no undo.
+    counted = [call for call in call_log.records if call.traits.is_shared and not call.superseded]
+    begun = [call for call in counted if call.done or call.approval.request is not None]
+    called = [call.tool for call in begun]
+    for name in (*called, *call_log.unfinished.asked_tools):
+        if not tools.is_known(name):
+            raise IncompatibleRelease(
+                f"the run depends on the tool {name!r}, which this process has not declared, so it was not "
+                f"resumed: declare it when the process starts, or give its successor formerly={name!r}"
+            )
+    for call in begun:
+        if changed := _changed_parameters(call, tools):
+            raise IncompatibleRelease(
+                f"the run has called {call.tool}, whose parameters have changed since ({', '.join(changed)}), so it "
+                "was not resumed: keep their names, types and defaults until its open runs have ended, and give a new "
+                "parameter a default"
+            )
+
+
+def ask_for_changed_tools(residuals: ResidualEffects, call_log: CallLog, tools: GraphTools) -> None:
+    """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
+    for call in call_log.records:
+        is_earlier_effect = call.committed_in and call.traits.is_shared and not call.superseded
+        if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call, tools)):
+            residuals.tools.add(call.tool)
+    residuals.has_unknown_tool = not all(map(tools.is_known, residuals.tools))
+
+
+def _changed_parameters(call: CallRecord, tools: GraphTools) -> list[str]:
+    """Name the parameters of a call's tool that have changed since the call was made."""
+    own_tool = None if call.traits.is_shadowed else tools.find(call.tool)
+    if own_tool and (changed := changed_parameters(call.traits.parameters, own_tool)):
+        return changed
+    # The call's tool is one of these, so it has changed if they all differ.
+    by_tool = [changed_parameters(call.traits.parameters, tool) for tool in name_index.variants(call.tool)]
+    return min(by_tool, key=len, default=list[str]())

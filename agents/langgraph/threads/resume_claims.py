@@ -1,0 +1,318 @@
+"""Accepts one answer for each interrupt, in whichever processes the answers arrive.
+
+LangGraph lets any number of runs resume one checkpoint. If two reviewers answer at once, both answers are acted on. So
+a run first claims the checkpoint, and releases it when it ends::
+
+    Ada: "ship"       claim 1 . . . ships . . . release
+    Bob: "refund"          finds "ship" in claim 1: AnswerConflict
+    Ada, again             waits for the release . . . gets the outcome of her first answer
+    Eve, to another        waits for the release . . . claim 2
+    interrupt
+
+Claims are pending writes of that checkpoint, because a run that has had no effect has no saga, and needs no Temporal. A
+checkpointer keeps the first write under a task id, which makes "claim 1" a compare-and-set. If one overwrites instead,
+or if a slow run's claim expires, the saga's lease still lets only one run make calls.
+"""
+
+import uuid
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any, Self, cast
+
+from langgraph.checkpoint.base import PendingWrite
+from langgraph.types import Command
+
+from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, first_outcome
+from countermand.agents.langgraph.internals import names_interrupts
+from countermand.agents.langgraph.threads.idempotent_requests import input_digest
+from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
+from countermand.agents.langgraph.transaction.transaction import Transaction, logger
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.client.saga_client import RunInProgress
+from countermand.saga.model.errors import AnswerConflict, NothingToResume
+from countermand.saga.model.reports import SagaState, undid_nothing
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.workflows.lease import TAKEOVER_AFTER
+
+# The channels of the writes. LangGraph ignores them, since they belong to none of its tasks.
+_CLAIM = "countermand_claim"
+_RELEASE = "countermand_release"
+
+
+class _ClaimRecord(FrozenModel):
+    """A run has begun to act on some answers.
+
+    Attributes:
+        number: Counts the claims of a checkpoint, from 1.
+        owner: Identifies the run.
+        answers: The digest of each answer, by the id of its interrupt.
+    """
+
+    number: int
+    owner: str
+    created: datetime
+    answers: dict[str, str]
+
+
+class _ClaimReleaseRecord(FrozenModel):
+    """The run of a claim has ended or paused.
+
+    Attributes:
+        number: That of the claim.
+        reopened: The interrupts that take a new answer, because the run has raised them or has not used their answers.
+        failed: Whether the run has ended with an error.
+    """
+
+    number: int
+    reopened: tuple[str, ...]
+    failed: bool
+
+
+@dataclass(frozen=True)
+class _ResumeClaimLog:
+    """The claims of one checkpoint, the oldest first, and their releases."""
+
+    claims: Sequence[_ClaimRecord] = ()
+    releases: Sequence[_ClaimReleaseRecord] = ()
+
+    @classmethod
+    def of(cls, writes: Sequence[PendingWrite]) -> Self:
+        claims = [_ClaimRecord.model_validate_json(value) for _, channel, value in writes if channel == _CLAIM]
+        releases = [
+            _ClaimReleaseRecord.model_validate_json(value) for _, channel, value in writes if channel == _RELEASE
+        ]
+        return cls(sorted(claims, key=lambda claim: claim.number), releases)
+
+    def accepted(self) -> dict[str, str]:
+        """The digest of the answer that each interrupt has."""
+        answers: dict[str, str] = {}
+        for claim in self.claims:
+            answers.update(claim.answers)
+            for release in self._releases_of(claim):
+                for interrupt_id in release.reopened:
+                    answers.pop(interrupt_id, None)
+        return answers
+
+    @property
+    def open_claim(self) -> _ClaimRecord | None:
+        """The last claim, unless it is released."""
+        if self.claims and not self._releases_of(self.claims[-1]):
+            return self.claims[-1]
+        return None
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the run of the last claim has ended or paused without an error."""
+        releases = self._releases_of(self.claims[-1]) if self.claims else []
+        return bool(releases) and not any(release.failed for release in releases)
+
+    def _releases_of(self, claim: _ClaimRecord) -> list[_ClaimReleaseRecord]:
+        return [release for release in self.releases if release.number == claim.number]
+
+
+class ResumeClaim:
+    """One run's claim on the checkpoint that it resumes.
+
+    Attributes:
+        input: The input to run the graph with. An answer gets its interrupt's id if the thread may have moved on.
+        checkpoint: The id of the checkpoint that the run has to release; empty if there is none.
+        left_unanswered: The pending interrupts that the input does not answer.
+    """
+
+    def __init__(self, transaction: Transaction, thread: GraphThread, given: object) -> None:
+        self.input = given
+        self.checkpoint = ""
+        self.left_unanswered: set[str] = set()
+        self._transaction = transaction
+        self._thread = thread
+        self._owner = uuid.uuid4().hex
+        self._number = 0
+        # A breakpoint has no interrupt, so its answer gets an id that is derived from its checkpoint.
+        self._breakpoint_id = ""
+        # The input's answers, by interrupt id, and the ids of those that another run has given before.
+        self._answers: dict[str, object] = {}
+        self._duplicates: set[str] = set()
+
+    async def acquire(
+        self, origin: StartingCheckpoint, caller: WaitingCaller, *, has_sagas: bool
+    ) -> OriginalRequestOutcome | None:
+        """Claim the run's checkpoint, or return the outcome of an earlier run with the same answers.
+
+        Args:
+            origin: Where the run starts.
+            caller: Uses the checkpointer.
+            has_sagas: Whether the thread may have a saga. If not, Temporal is not asked.
+
+        Raises:
+            AnswerConflict: An interrupt has another answer.
+            NothingToResume: The thread's run has raised none of the interrupts that the input names.
+            RunInProgress: Another run has the checkpoint. Read the origin again, and repeat this call.
+        """
+        has_waited = bool(self._answers)
+        if not has_waited:
+            self._answers = await self._answers_in_input(origin, caller)
+        if not self._answers:
+            self._inherit_last_claim(origin)
+            return None
+
+        pending = {interrupt.id for interrupt in origin.interrupts}
+        self.left_unanswered = pending - self._answers.keys()
+        is_late = self._answers.keys().isdisjoint({*pending, _id_of_breakpoint(origin)})
+        log = await self._find_log(origin, caller) if is_late else _ResumeClaimLog.of(origin.writes)
+        digests = await caller.call(self._digests, None)
+        self._check_against(log, digests)
+
+        if has_waited or is_late:
+            # Without its id, the answer would go to whichever interrupt comes next.
+            self.input = replace(self._command, resume=self._answers)
+            is_duplicate = self._duplicates == self._answers.keys()
+            if is_duplicate and (outcome := await self._first_outcome(origin, log, caller, has_sagas=has_sagas)):
+                return outcome
+        if self.checkpoint != origin.checkpoint_id:
+            await self._write_claim(origin, digests, caller)
+        return None
+
+    async def release(
+        self, caller: WaitingCaller, *, raised: Collection[str], used: bool, failed: bool, paused: bool
+    ) -> None:
+        """Let other runs resume the checkpoint.
+
+        Args:
+            caller: Uses the checkpointer.
+            raised: The ids of the interrupts that the run has raised. One id may be asked again, as after "maybe".
+            used: False if the input was rejected, so that its interrupts still need answers.
+            failed: Whether the run has ended with an error.
+            paused: Whether it waits to be resumed again.
+        """
+        # A run without answers takes the place of the last claim's run only by continuing its work.
+        if not self.checkpoint or not (used or self._answers):
+            return
+        reopened = set(raised)
+        if self._breakpoint_id and (paused or failed):
+            # The breakpoints of a subgraph share one checkpoint of the outermost graph.
+            reopened.add(self._breakpoint_id)
+        if not used:
+            reopened.update(self._answers.keys() - self._duplicates)
+        record = _ClaimReleaseRecord(number=self._number, reopened=tuple(reopened), failed=failed)
+        try:
+            await self._write(self.checkpoint, uuid.uuid4(), _RELEASE, record, caller)
+        except Exception as problem:  # noqa: BLE001 - the claim expires, and the run's outcome must reach its caller
+            logger.info("a run could not release its claim on thread %s: %r", self._thread.id, problem)
+
+    @property
+    def _command(self) -> "Command[Any]":
+        return cast("Command[Any]", self.input)
+
+    async def _answers_in_input(self, origin: StartingCheckpoint, caller: WaitingCaller) -> dict[str, object]:
+        """The input's answers, by interrupt id. Empty if it has none, or if LangGraph will reject it as ambiguous."""
+        if not isinstance(self.input, Command) or self._command.resume is None:
+            return {}
+        answer = self._command.resume
+        if names_interrupts(self._command):
+            return dict(answer)
+        if origin.interrupts:
+            return {origin.interrupts[0].id: answer} if len(origin.interrupts) == 1 else {}
+
+        # Nothing is pending. Either the answer comes too late, or it continues the run after a breakpoint.
+        logs = await self._logs(origin, caller)
+        names_answered_checkpoint = origin.is_named and origin.listed
+        if logs and (logs[0].open_claim or origin.is_final or names_answered_checkpoint):
+            return dict.fromkeys(logs[0].claims[-1].answers, answer)
+        if origin.is_final:
+            return {}
+        self._breakpoint_id = _id_of_breakpoint(origin)
+        return {self._breakpoint_id: answer}
+
+    def _inherit_last_claim(self, origin: StartingCheckpoint) -> None:
+        """Let a run without answers release the last claim, as ``invoke(None)`` must after that run has crashed."""
+        claims = _ResumeClaimLog.of(origin.writes).claims
+        if claims:
+            self.checkpoint = origin.checkpoint_id
+            self._number = claims[-1].number
+
+    async def _logs(self, origin: StartingCheckpoint, caller: WaitingCaller) -> list[_ResumeClaimLog]:
+        """Read the logs of the checkpoints at which the thread's run was answered, the newest first."""
+        earlier = [await self._read(checkpoint, caller) for checkpoint in reversed(origin.saga_ref.answered_at)]
+        return [log for log in (_ResumeClaimLog.of(origin.writes), *earlier) if log.claims]
+
+    async def _find_log(self, origin: StartingCheckpoint, caller: WaitingCaller) -> _ResumeClaimLog:
+        """Find the log with the earlier answers to the input's interrupts. Raises ``NothingToResume``."""
+        for log in await self._logs(origin, caller):
+            if any(claim.answers.keys() & self._answers.keys() for claim in log.claims):
+                return log
+        raise NothingToResume(
+            f"the thread {self._thread.id!r} does not wait for the interrupt {min(self._answers)}, so the answer was "
+            "not used: read the thread's state for its open interrupts"
+        )
+
+    def _digests(self) -> dict[str, str]:
+        """The digest of each answer. An update or a ``goto`` that comes with an answer is part of the decision."""
+        command = self._command
+        return {
+            interrupt_id: input_digest(self._thread.graph, [answer, command.update, command.goto])
+            for interrupt_id, answer in self._answers.items()
+        }
+
+    def _check_against(self, log: _ResumeClaimLog, digests: dict[str, str]) -> None:
+        """Record which answers are duplicates. Raises ``AnswerConflict`` or ``RunInProgress``."""
+        others = replace(log, claims=[claim for claim in log.claims if claim.owner != self._owner])
+        accepted = others.accepted()
+        for interrupt_id in digests.keys() & accepted.keys():
+            if accepted[interrupt_id] != digests[interrupt_id]:
+                raise AnswerConflict(interrupt_id)
+            self._duplicates.add(interrupt_id)
+
+        # A claim is not renewed. It expires in time for this run to take over the saga of a process that has died.
+        expires_after = TAKEOVER_AFTER * self._transaction.saga_client.start.lease
+        if others.open_claim and datetime.now(UTC) < others.open_claim.created + expires_after:
+            raise RunInProgress
+
+    async def _first_outcome(
+        self, origin: StartingCheckpoint, log: _ResumeClaimLog, caller: WaitingCaller, *, has_sagas: bool
+    ) -> OriginalRequestOutcome | None:
+        """The outcome of the run that had the same answers; None if it has failed or died, and is to be continued."""
+        key = min(self._answers)
+        remote = self._transaction.saga(origin.saga_ref.saga)
+        progress = await remote.progress() if has_sagas else None
+        if progress is None:
+            return OriginalRequestOutcome(key, None, {}, []) if log.has_succeeded else None
+
+        report = progress.ended.report if progress.ended else None
+        if report and undid_nothing(report) and log.has_succeeded:
+            return OriginalRequestOutcome(key, report, {}, [])
+        if progress.paused or (report and report.state is SagaState.COMMITTED):
+            # This reads the current report, and raises if the saga was revoked since.
+            first = await first_outcome(self._transaction.engine, remote, key, caller)
+            return OriginalRequestOutcome(key, first.report, {}, [])
+        return None
+
+    async def _write_claim(self, origin: StartingCheckpoint, digests: dict[str, str], caller: WaitingCaller) -> None:
+        """Append a claim to the origin's log. Raises ``RunInProgress`` if another run was faster."""
+        number = len(_ResumeClaimLog.of(origin.writes).claims) + 1
+        claim = _ClaimRecord(number=number, owner=self._owner, created=datetime.now(UTC), answers=digests)
+        task_id = uuid.uuid5(uuid.NAMESPACE_OID, f"{_CLAIM} {number}")
+        await self._write(origin.checkpoint_id, task_id, _CLAIM, claim, caller)
+
+        stored = await self._read(origin.checkpoint_id, caller)
+        if any(other.number == number and other.owner != self._owner for other in stored.claims):
+            self._check_against(stored, digests)
+            raise RunInProgress
+        self.checkpoint = origin.checkpoint_id
+        self._number = number
+
+    async def _read(self, checkpoint_id: str, caller: WaitingCaller) -> _ResumeClaimLog:
+        saved = await self._thread.read(replace(self._thread, checkpoint_id=checkpoint_id).config, caller)
+        return _ResumeClaimLog.of(saved.pending_writes or []) if saved else _ResumeClaimLog()
+
+    async def _write(
+        self, checkpoint_id: str, task_id: uuid.UUID, channel: str, record: FrozenModel, caller: WaitingCaller
+    ) -> None:
+        saver = self._thread.saver
+        at = replace(self._thread, checkpoint_id=checkpoint_id).config
+        await caller.call(saver.put_writes, saver.aput_writes, at, [(channel, record.model_dump_json())], str(task_id))
+
+
+def _id_of_breakpoint(origin: StartingCheckpoint) -> str:
+    """An id in the form of an interrupt's, which LangGraph gives to no task."""
+    return uuid.uuid5(uuid.NAMESPACE_OID, origin.checkpoint_id).hex

@@ -1,0 +1,506 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Connects a run with the sagas that its thread has had, before the graph starts.
+
+Each checkpoint names the saga of the run that wrote it, in its ``CheckpointSagaRef``. What happens to that saga depends
+on the new run's input::
+
+    invoke(Command(resume="yes"))           the run continues the saga, and its repeated calls get their results
+    invoke({"messages": ["Also a car"]})    the saga is ended, the thread learns of any rollback, and another begins
+    invoke(..., older_checkpoint)           as above, once the other branches are dealt with (branches.py)
+
+The run then writes its own saga ref into its checkpoints, for the next run. It also inherits what the thread's earlier
+runs spent, and their taint.
+"""
+
+import uuid
+from dataclasses import replace
+
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.types import Command, Interrupt
+
+from countermand.agents.langgraph.approvals import addressed, decisions_in, is_approval, is_text_approval
+from countermand.agents.langgraph.builtin_tools import takes_while_pending
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.internals import (
+    LENIENT_RESUME,
+    configured,
+    names_interrupts,
+    with_first_write,
+    without_stale_resume_values,
+)
+from countermand.agents.langgraph.threads.branches import (
+    ForkHandler,
+    ThreadUpdater,
+    branches,
+    spent_by_others,
+    spent_on,
+)
+from countermand.agents.langgraph.threads.commit_checks import session_limit
+from countermand.agents.langgraph.threads.idempotent_requests import RequestDeduplicator, RunArguments
+from countermand.agents.langgraph.threads.previous_saga import awaits_provider, catch_up, is_open, is_unresolved, resume
+from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_release, check_tools
+from countermand.agents.langgraph.threads.resume_claims import ResumeClaim
+from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
+from countermand.agents.langgraph.threads.taint_store import TaintStore
+from countermand.agents.langgraph.threads.thread import (
+    REMEMBERED,
+    SAGA_REF_KEY,
+    CheckpointSagaRef,
+    GraphThread,
+    StartingCheckpoint,
+    without_repeats,
+)
+from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTracker
+from countermand.agents.langgraph.transaction.rollback_notices import notice_of
+from countermand.agents.langgraph.transaction.transaction import logger
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.model.errors import CountermandError, NothingToResume
+from countermand.saga.model.ids import RUN
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.limits import SessionPolicyState
+from countermand.saga.workflows.messages import PauseRequest
+from countermand.tools import name_index
+
+_REMEMBERED_ANSWERS = 10
+"""For how many of a run's last pauses a late answer is compared with the first. An older one is rejected."""
+
+
+class SagaResolver:
+    """Decides which saga a run continues or ends when it joins its thread.
+
+    Attributes:
+        input: The input to run the graph with. ``join`` may add notices, or the interrupt id of a resume value.
+        config: The config to run the graph with, which has the saga ref once the run has joined.
+        claim: Keeps other runs from answering the interrupts that this run answers.
+        since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
+    """
+
+    def __init__(
+        self,
+        thread: GraphThread,
+        start: RunArguments,
+        tracker: TaskTracker,
+        deduplicator: RequestDeduplicator,
+        taint_store: TaintStore,
+    ) -> None:
+        self.thread = thread
+        self.markers = ThreadSagaMarkers(thread)
+        self.input = start.input
+        self.config = start.config
+        self.since = ""
+        self._transaction = tracker.countermand_scope.transaction
+        self.claim = ResumeClaim(self._transaction, thread, start.input)
+        self._tracker = tracker
+        self._deduplicator = deduplicator
+        self._taint_store = taint_store
+        # The interrupts that this run removed from the thread, by task id.
+        self._withdrawn: dict[str, tuple[Interrupt, ...]] = {}
+        # The id that a server, such as LangGraph's Agent Server, has given to the run.
+        metadata = ensure_config().get("metadata", {}) | (start.config.get("metadata") or {})
+        self._run_id = metadata.get("run_id")
+
+    @property
+    def _is_resuming(self) -> bool:
+        """Whether the input continues the thread's last run, as opposed to a new message."""
+        return self.input is None or isinstance(self.input, Command)
+
+    @property
+    def _may_meet_saga(self) -> bool:
+        """Whether the thread or the transaction may have a saga already. If not, the run need not ask Temporal."""
+        return self._transaction.saga_client.started or self.markers.has_sagas
+
+    async def read_origin(self, caller: WaitingCaller) -> StartingCheckpoint | None:
+        """Read where the run starts from; None for a thread that no wrapped graph has run on.
+
+        Raises:
+            NothingToResume: The input is an answer, and there is no checkpoint to resume.
+        """
+        await self.markers.run_begins(caller)
+        origin = await self.thread.origin(caller)
+        is_answer = isinstance(self.input, Command) and self.input.resume is not None
+        if is_answer and not await self._has_checkpoint(caller):
+            # LangGraph would start a new run without input, whose first interrupt could consume this resume value.
+            raise NothingToResume(
+                f"the thread {self.thread.id!r} has no checkpoint to resume, so the answer was not used: check the "
+                "config's ids, and use a checkpointer that outlasts a restart and that all processes share"
+            )
+        return origin and replace(origin, is_answered=is_answer)
+
+    async def _has_checkpoint(self, caller: WaitingCaller) -> bool:
+        """Whether the run starts from a checkpoint. Call this once the thread's origin has been read."""
+        thread = self.thread
+        if thread.start is not None:
+            return True
+        # The run may name a checkpoint of a subgraph, which ``origin`` does not find.
+        names_subgraph = bool(configured(thread.graph, self.config, "checkpoint_ns"))
+        head = replace(thread, checkpoint_id=None)
+        return names_subgraph and await head.read(head.config, caller) is not None
+
+    async def join(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> None:
+        """Continue or end the saga of the thread's checkpoint, and give the transaction what the thread knows.
+
+        If the input repeats an earlier answer, this only sets ``transaction.original_outcome``.
+
+        Raises:
+            CountermandError: The run can't take place. This includes ``SagaRolledBack`` and ``IncompatibleRelease``.
+            RunInProgress: The run has to wait for another. Read the origin again, and repeat this call.
+        """
+        transaction = self._transaction
+        if origin and self._is_resuming:
+            transaction.original_outcome = await self.claim.acquire(origin, caller, has_sagas=self._may_meet_saga)
+            if transaction.original_outcome:
+                return
+            self.input = self.claim.input
+
+        fork = await self._leave_branches(origin, caller)
+        # ``before`` is the saga ref that this run inherits.
+        if origin is None:
+            before = CheckpointSagaRef(saga="", run="")
+        else:
+            await self._add_overlapping_spending(origin, caller)
+            if fork.starts_over:
+                # The checkpoint's saga was undone for this fork, so the run treats it as one that never had a step.
+                origin = origin.with_saga_ref(saga=f"{RUN}{uuid.uuid4().hex}")
+            before = await self._follow(origin, caller)
+        await self._notify_branch(fork, caller)
+        await fork.pass_on()
+        await self._load_taint(caller)
+        await self._report_end_to_thread(origin, fork, caller)
+
+        transaction.call_log.resumed_by.extend(self._deduplicator.resumed_by)
+        saga_ref = self._next_saga_ref(before, fork)
+        self.attach_saga_ref(saga_ref)
+        transaction.check_open()
+        await self._guard_remaining_effects(saga_ref)
+        if transaction.key is not None and transaction.earlier != SessionPolicyState():
+            # The key has started the saga before the thread was read, so its policy lacks the thread's past. A
+            # ``PauseRequest`` without a deadline only delivers that, and pauses nothing.
+            await transaction.saga_client.pause(PauseRequest(seen=transaction.earlier))
+
+    def attach_saga_ref(self, saga_ref: CheckpointSagaRef) -> None:
+        """Change the config so that LangGraph copies a saga ref into each checkpoint of the run."""
+        # A notice may have moved the checkpoint that the run starts from.
+        checkpoint_id = self.thread.checkpoint_id
+        self._configure({"checkpoint_id": checkpoint_id} if checkpoint_id else {})
+        metadata = {
+            **(self.config.get("metadata") or {}),
+            SAGA_REF_KEY: saga_ref.model_dump_json(exclude_defaults=True),
+        }
+        self.config = self.config | {"metadata": metadata}
+
+    async def restore_interrupts(self, caller: WaitingCaller) -> None:
+        """Restore the withdrawn interrupts, because the run that should resume them did not start."""
+        for task_id, listed in self._withdrawn.items():
+            await self.thread.set_interrupts(task_id, listed, caller)
+
+    def _configure(self, added: dict[str, object]) -> None:
+        settings: RunnableConfig = {"configurable": self.config.get("configurable", {}) | added}
+        self.config = self.config | settings
+
+    # The thread's other branches.
+
+    async def _leave_branches(self, origin: StartingCheckpoint | None, caller: WaitingCaller) -> ForkHandler:
+        """End the sagas that a fork leaves behind, and set ``since``. The result is empty if the run does not fork."""
+        thread = self.thread
+        fork = ForkHandler(self._transaction, origin, self._deduplicator.undoes)
+        names_unknown_checkpoint = thread.checkpoint_id and thread.start is None
+        if names_unknown_checkpoint and fork.undoes:
+            raise CountermandError(
+                "on_fork='undo' needs a checkpoint of the outermost graph, and this thread has none with the id "
+                f"{thread.checkpoint_id}: take a config from get_state_history()"
+            )
+
+        newest = thread.start or ""
+        # An update of an older checkpoint becomes the thread's newest, so a run may fork without naming one.
+        may_fork = thread.checkpoint_id or (origin and origin.edits)
+        if thread.start and may_fork:
+            found = await branches(thread, caller, start=thread.start)
+            newest = found.newest
+            # A block may have run the graph on another branch before. That saga is this run's own, and stays open.
+            found.others.pop(self._transaction.saga_client.id, None)
+            if found.others and self._may_meet_saga:
+                fork.principal = await self._deduplicator.principal(caller)
+                await fork.leave(found, continues=self._is_resuming)
+                for report in fork.undone:
+                    caller.send(report_event(report))
+                self.since = newest
+                return fork
+
+        # A run looks for overlapping runs at its end. If the last one has not got there, this run looks back to where
+        # that one began.
+        self.since = origin.saga_ref.since if origin and origin.is_unfinished else newest
+        return fork
+
+    async def _notify_branch(self, fork: ForkHandler, caller: WaitingCaller) -> None:
+        """Give the new branch the notices of what the other branches have left in effect."""
+        if not fork.notices:
+            return
+        if not self._is_resuming:
+            for report, notice in fork.notices:
+                await self.thread.append_notice(report, notice, caller, run_id=None)
+            return
+        # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
+        update = await self.thread.with_notices(fork.notices, caller)
+        if update:
+            command = self.input if isinstance(self.input, Command) else Command()
+            self.input = with_first_write(command, self.thread.graph, "messages", update)
+
+    async def _add_overlapping_spending(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Add the spending of the runs that overlapped with the thread's last run, which its saga ref lacks."""
+        transaction = self._transaction
+        if not (session_limit(transaction).is_set and self._may_meet_saga):
+            return
+        by_saga = await spent_on(self.thread, transaction, caller, since=origin.saga_ref.since, until=self.thread.start)
+        transaction.inherit(spent_by_others(by_saga, origin.saga_ref.saga))
+
+    # The thread's last saga.
+
+    async def _follow(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
+        """Continue the thread's last run if the input resumes it, or else end its saga. Returns the new saga ref."""
+        transaction = self._transaction
+        if await self._joins_pending_call(origin.saga_ref, caller):
+            # As an update, the message leaves the interrupted task in place. New input would drop that task.
+            self.input = Command(update=self.input)
+
+        if self._is_resuming:
+            saga_ref = await self._resume(origin, caller)
+            if origin.edits or self.thread.checkpoint_id:
+                self._continue_after_edit(origin, saga_ref.run)
+            return saga_ref
+
+        if await self._denies_open_call(origin.saga_ref, caller):
+            # The saga continues, so that it counts the denial as a refusal. But new input drops the paused tasks.
+            saga_ref = await self._continue(origin, caller)
+            transaction.call_log.abandon_after(saga_ref.run, origin.step)
+            return saga_ref
+
+        if origin.saga_ref.saga == transaction.saga_client.id:
+            # One block runs the graph twice, and both runs belong to its saga.
+            self._abandon_if_paused(origin.saga_ref.run)
+            return origin.saga_ref
+
+        saga_ref = await self._end_last_saga(origin, caller)
+        if origin.was_overloaded and not await self.thread.is_answered_by(self.input, caller):
+            # The last run has failed with ``Overloaded``, and has left its model's calls without answers, since it
+            # could have been resumed. Now it can't be, and providers reject a conversation with such calls.
+            await self.thread.close_calls(caller, run_id=origin.run_id)
+        return saga_ref
+
+    async def _joins_pending_call(self, saga_ref: CheckpointSagaRef, caller: WaitingCaller) -> bool:
+        """Whether the input is a message for a ``keep_open`` saga whose run only waits for a provider."""
+        thread = self.thread
+        is_fork = bool(thread.checkpoint_id)
+        if not saga_ref.may_stay_open or is_fork:
+            return False
+        if not takes_while_pending(thread.graph, self.input):
+            return False
+        return await awaits_provider(self._transaction, await thread.state(caller), saga_ref)
+
+    async def _denies_open_call(self, saga_ref: CheckpointSagaRef, caller: WaitingCaller) -> bool:
+        """Whether the input answers an interrupted call of an open saga in its tool's place, which denies the call."""
+        if not self._may_meet_saga:
+            return False
+        return await self.thread.is_answered_by(self.input, caller) and await is_open(self._transaction, saga_ref)
+
+    def _abandon_if_paused(self, run: str) -> None:
+        """Count a paused run as failed, since new input drops its tasks. A later run has to repeat its effects."""
+        call_log = self._transaction.call_log
+        if run in call_log.paused:
+            call_log.paused.remove(run)
+            call_log.unfinished.dismiss_waiting(run)
+            call_log.set_failed((), run, failed=True)
+
+    async def _end_last_saga(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
+        """End the thread's last saga, and add notices of what was undone. Returns the updated saga ref."""
+        transaction = self._transaction
+        if not self._may_meet_saga:
+            transaction.inherit(origin.saga_ref.earlier)
+            return origin.saga_ref
+
+        if origin.saga_ref.may_stay_open:
+            progress = await transaction.saga(origin.saga_ref.saga).progress_if_awaiting_message()
+            if progress is not None:
+                # The run continues that saga, whose limits would not count a call of a tool that it does not know.
+                check_tools(CallLog.of(progress), transaction.graph_tools)
+
+        news, saga_ref = await catch_up(transaction, origin.saga_ref)
+        for report in news:
+            notice = await notice_of(transaction.engine, report, earlier=report.id != saga_ref.saga)
+            is_new = await self.thread.append_notice(report, notice, caller, run_id=origin.run_id)
+            if is_new:
+                logger.warning("saga %s: %s", report.id, notice)
+                caller.send(report_event(report))
+        return saga_ref
+
+    async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
+        """Continue the thread's last run, and give the answers in the input to the calls that have asked."""
+        transaction = self._transaction
+        await self._address_resume_value(origin, caller)
+        # An invalid resume value raises before the saga is taken over, so that its interrupt stays pending.
+        decisions = decisions_in(self.input, origin.interrupts) if isinstance(self.input, Command) else {}
+        await self._check_release(origin, caller)
+
+        saga_ref = await self._continue(origin, caller)
+        for record in transaction.call_log.records:
+            record.take(decisions)
+        if decisions:
+            # A rejection must outlast a crash that comes before its call is sent again.
+            await transaction.save()
+
+        if names_interrupts(self.input):
+            self.input = without_stale_resume_values(self.input, origin.interrupts)
+        await self._withdraw_text_approvals(origin, caller)
+        return saga_ref
+
+    async def _address_resume_value(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Key an approval's resume value by its interrupt id, so that no ``interrupt()`` of the task consumes it."""
+        # After ``_withdraw_text_approvals``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
+        has_withdrawn_approval = not all(origin.listed.values())
+        if not (has_withdrawn_approval or any(map(is_approval, origin.interrupts))):
+            return
+        if isinstance(self.input, Command):
+            self.input = addressed(self.input, origin.interrupts)
+        if origin.has_unaddressed_resume:
+            # The checkpoint still has an earlier resume value without an id. A value with an id does not replace it, so
+            # the task's next ``interrupt()`` would get it again.
+            await self.thread.clear_resume_value(caller)
+
+    async def _check_release(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Raise ``IncompatibleRelease`` if this code can't resume the run. Its saga has not been taken over yet."""
+        transaction = self._transaction
+        call_log = transaction.call_log
+        if origin.saga_ref.saga != transaction.saga_client.id and self._may_meet_saga:
+            # The calls to check are in that saga's client state, which this transaction has not loaded yet.
+            progress = await transaction.saga(origin.saga_ref.saga).progress()
+            if progress is not None and progress.ended is None:
+                call_log = CallLog.of(progress)
+        await check_release(self.thread, origin.config, call_log, transaction.graph_tools, caller)
+
+    async def _continue(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
+        """Take over the checkpoint's saga, and its run's name, by which repeated calls find their results."""
+        transaction = self._transaction
+        saga_ref = origin.saga_ref
+        self._tracker.root.name = saga_ref.run
+        self._tracker.completion.continues = True
+        # A run has one text approval at a time. If a block resumes its own run, the run may now request the next.
+        transaction.text_approvals.pop(saga_ref.run, None)
+
+        if saga_ref.saga != transaction.saga_client.id:
+            if self._may_meet_saga:
+                saga_ref = await resume(transaction, origin)
+            else:
+                # That saga has not begun. With its id, runs that resume the checkpoint at the same time share it.
+                transaction.switch_to(transaction.saga(saga_ref.saga))
+                transaction.inherit(saga_ref.earlier)
+        await self._taint_store.load_ids(caller)
+        return saga_ref
+
+    async def _withdraw_text_approvals(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
+        """Remove the interrupt of a text approval from the thread. If it is still undecided, its call asks again.
+
+        LangGraph lists an interrupt until its whole superstep has ended. A server would show "May I pay Ada?" again,
+        and its user's yes would go to the next question, about Bob. After a Stop, it would take any message for an
+        answer, and resume the run.
+        """
+        for task_id, listed in origin.listed.items():
+            if any(map(is_text_approval, listed)):
+                await self.thread.set_interrupts(task_id, (), caller)
+                self._withdrawn[task_id] = listed
+                # LangGraph would otherwise reject the answer, whose interrupt the task no longer lists.
+                self._configure({**LENIENT_RESUME})
+
+    def _continue_after_edit(self, origin: StartingCheckpoint, run: str) -> None:
+        """Adapt the call log to the supersteps that updates have added, and that a fork will add.
+
+        Say a call was made in superstep 3, and the application then updates the state once. LangGraph runs the call's
+        node again as superstep 4, so the call's position has to move there.
+        """
+        call_log = self._transaction.call_log
+        is_fork = bool(self.thread.checkpoint_id)
+        at_most = origin.edits + int(is_fork)
+        # The first task tells the exact number. But a breakpoint or a crash may come before that task.
+        call_log.shift(run, after=origin.step, by=at_most)
+        self._tracker.superstep_shift = SuperstepShift(after=origin.step, at_most=at_most)
+
+        if is_fork and self.input is None and call_log.replays:
+            # A replay of a committed saga runs the whole next superstep again. Its calls are released here, since a
+            # node that a release has renamed would not release them by starting.
+            call_log.abandon_after(run, origin.step)
+
+        # If the saga has stopped after its pivot, the update may be our own notice that these very tasks were
+        # skipped. They then still have to run before a commit.
+        was_stopped = call_log.finishes and not self._transaction.saga_client.started
+        if not (origin.is_paused_here or was_stopped):
+            # An update has answered for the paused tasks, or a fork may never reach them.
+            call_log.unfinished.dismiss_waiting(run)
+
+    # What the transaction and later runs have to know.
+
+    async def _load_taint(self, caller: WaitingCaller) -> None:
+        """Tell the policy if a run on any branch of the thread has read untrusted text."""
+        transaction = self._transaction
+        may_be_tainted_unnoticed = self.thread.start and not transaction.earlier.tainted
+        if may_be_tainted_unnoticed and await self._taint_store.is_tainted(caller):
+            transaction.inherit(SessionPolicyState(tainted=True))
+        # The saga ref passes a known taint on to later runs.
+        self._taint_store.knows_taint = transaction.earlier.tainted
+
+    async def _report_end_to_thread(
+        self, origin: StartingCheckpoint | None, fork: ForkHandler, caller: WaitingCaller
+    ) -> None:
+        """Arrange that the thread learns how the transaction ends."""
+        transaction = self._transaction
+        thread = self.thread
+        if thread.checkpoint_id and transaction.saga_client.ended:
+            # The run names a checkpoint of a saga that was rolled back. It will raise, and leave the thread as it is.
+            return
+        if origin and origin.is_unfinished:
+            self.markers.run_continues()
+
+        # By then the run has written checkpoints of its own, and a notice belongs after the newest.
+        head = replace(thread, checkpoint_id=None)
+        updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
+        transaction.threads[id(thread.graph.checkpointer), thread.id] = updater
+        # Otherwise the transaction marks its threads when it starts its saga.
+        if transaction.saga_client.started:
+            await updater.mark(caller)
+
+    def _next_saga_ref(self, before: CheckpointSagaRef, fork: ForkHandler) -> CheckpointSagaRef:
+        """Return the saga ref of this run's checkpoints: its own saga, and what is still known of earlier ones."""
+        transaction = self._transaction
+        left_unresolved = [report.id for report, _ in fork.notices if is_unresolved(report)]
+        answered_at = before.answered_at if self._is_resuming else ()
+        if self.claim.checkpoint:
+            answered_at = without_repeats(*answered_at, self.claim.checkpoint)
+        return CheckpointSagaRef(
+            saga=transaction.saga_client.id,
+            run=self._tracker.root.name,
+            # ``owned`` has the ids that tools have returned. The next run finds those in the thread's messages.
+            earlier=transaction.earlier.model_copy(update={"owned": ()}),
+            may_stay_open=transaction.options.keep_open is not None,
+            committed=without_repeats(*before.committed, *fork.committed)[-REMEMBERED:],
+            unresolved=without_repeats(*before.unresolved, *left_unresolved),
+            finishes=transaction.call_log.finishes,
+            since=self.since,
+            asks=tuple(sorted({*before.asks, *fork.tools})),
+            resumed_by=(*before.resumed_by, *self._deduplicator.resumed_by)[-REMEMBERED:],
+            answered_at=answered_at[-_REMEMBERED_ANSWERS:],
+        )
+
+    async def _guard_remaining_effects(self, saga_ref: CheckpointSagaRef) -> None:
+        """Keep the run from repeating an effect that a fork or an unfinished rollback has left in place."""
+        transaction = self._transaction
+        # Any call of these tools needs an approval.
+        transaction.residual_effects.tools.update(map(name_index.current_name, saga_ref.asks))
+        # The effects of the saga that this run finishes are its own.
+        unresolved = set(saga_ref.unresolved) - {saga_ref.finishes}
+        if unresolved:
+            await transaction.residual_effects.add(await transaction.engine.client(), unresolved)
+        ask_for_changed_tools(transaction.residual_effects, transaction.call_log, transaction.graph_tools)
+
+
+def report_event(report: SagaReport) -> JsonObject:
+    """The event that shows a saga's report in a run's ``custom`` stream."""
+    return {"countermand": "report", "saga": report.id, "report": report.for_customer().model_dump(mode="json")}

@@ -1,0 +1,93 @@
+"""Keeps what the policy has learned from a run's reads in the thread's checkpointer, so that it survives a crash.
+
+A thread's messages are not a full record of that. Say a subagent reads a web page, and the process dies. The next
+process finds only the subagent's summary, and would let an effect pass without the approval that untrusted text
+requires. In the same way it would not know that tools return card ids, and would let a guessed one pass.
+
+So both are stored before the graph gets the read's result, as checkpoints in namespaces of their own. This needs no
+saga, and no request to Temporal.
+"""
+
+import asyncio
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import Checkpoint, empty_checkpoint
+
+from countermand.agents.langgraph.threads.thread import NAMESPACE_PREFIX, GraphThread
+from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
+from countermand.agents.langgraph.transaction.transaction import Transaction, logger
+from countermand.saga.client.loop_bridge import WaitingCaller
+
+_TAINTED = f"{NAMESPACE_PREFIX}tainted"
+"""The namespace of an empty checkpoint that marks a thread as having read untrusted text, on any branch."""
+
+_IDS = f"{NAMESPACE_PREFIX}ids:"
+"""Precedes a run's name in the namespace of the checkpoints with the ids that its tools have returned.
+
+As in LangGraph's own namespaces, the colon marks one that no later run needs.
+"""
+
+
+class TaintStore:
+    """Stores a thread's taint, and the ids that one run's tools returned.
+
+    Attributes:
+        knows_taint: Whether later runs will learn of the taint without another write.
+    """
+
+    def __init__(self, thread: GraphThread, transaction: Transaction, run: TrackedGraphRun) -> None:
+        # A served run's saga passes the taint on to its session.
+        self.knows_taint = transaction.served is not None
+        self._thread = thread
+        self._transaction = transaction
+        self._run = run
+        self._writing = asyncio.Lock()
+
+    @property
+    def lacks_taint(self) -> bool:
+        """Whether the run has read untrusted text, and later runs would not know."""
+        return self._transaction.reads.is_tainted and not self.knows_taint
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``save`` has something to store."""
+        return self.lacks_taint or self._transaction.reads.has_unsaved_ids
+
+    async def is_tainted(self, caller: WaitingCaller) -> bool:
+        """Whether a run on any branch of the thread has read untrusted text."""
+        return await self._thread.read(self._at(_TAINTED), caller) is not None
+
+    async def load_ids(self, caller: WaitingCaller) -> None:
+        """Restore the ids that the run had read before it was paused or lost."""
+        if saved := await self._thread.read(self._at(_IDS + self._run.name), caller):
+            self._transaction.reads.load_ids(saved.checkpoint["channel_values"]["ids"])
+
+    async def save(self, caller: WaitingCaller) -> None:
+        """Store what is new. If that fails, so does the transaction."""
+        reads = self._transaction.reads
+        # Parallel tasks write one after the other, so that the newest checkpoint has all ids.
+        async with self._writing:
+            try:
+                if self.lacks_taint:
+                    await self._put(_TAINTED, empty_checkpoint(), caller)
+                    self.knows_taint = True
+                if reads.has_unsaved_ids:
+                    checkpoint = empty_checkpoint()
+                    checkpoint["channel_values"] = {"ids": reads.dump_ids()}
+                    # A checkpointer stores only the values that have a version.
+                    checkpoint["channel_versions"] = {"ids": checkpoint["id"]}
+                    await self._put(_IDS + self._run.name, checkpoint, caller)
+            except NotImplementedError:
+                logger.info("a sync node can't use a checkpointer that is only async: its reads are stored later")
+                # ``dump_ids`` has cleared this.
+                reads.has_unsaved_ids = True
+            except Exception as problem:  # noqa: BLE001 - raised after the rollback
+                self._transaction.fail(problem)
+
+    async def _put(self, namespace: str, checkpoint: Checkpoint, caller: WaitingCaller) -> None:
+        saver = self._thread.saver
+        versions = checkpoint["channel_versions"]
+        await caller.call(saver.put, saver.aput, self._at(namespace), checkpoint, {"step": -1}, versions)
+
+    def _at(self, namespace: str) -> RunnableConfig:
+        return {"configurable": {"thread_id": self._thread.id, "checkpoint_ns": namespace}}

@@ -1,0 +1,436 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false
+"""Reads and updates a LangGraph thread, and the ``CheckpointSagaRef`` by which each of its checkpoints names its saga.
+
+A run passes a saga ref in its metadata, and LangGraph copies it into every checkpoint. The next run, in any process,
+reads it from its ``StartingCheckpoint``::
+
+    checkpoint 7    written by a run    saga ref: run-8f3a      the origin
+    checkpoint 8    update_state()      no saga ref             one edit; the next run starts here
+
+A ``run_id`` is the id that a server, such as LangGraph's Agent Server, assigns to a run.
+"""
+
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Literal, Self, cast
+
+from langchain_core.messages import BaseMessage, RemoveMessage, ToolMessage, convert_to_messages
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.channels import LastValue
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, PendingWrite
+from langgraph.constants import END
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.pregel import NodeBuilder, Pregel
+from langgraph.types import Interrupt, StateSnapshot
+from pydantic import ValidationError
+
+from countermand.agents.langgraph.internals import (
+    CHECKPOINTER,
+    CLEAR_RESUME,
+    NO_TASK,
+    AnyGraph,
+    awaited_nodes,
+    has_failed_with,
+    has_unaddressed_resume,
+    interrupt_writes,
+    interrupts_by_task,
+    missing_nodes,
+    pending_interrupts,
+)
+from countermand.agents.langgraph.transaction.rollback_notices import last_turn, notice_messages, unanswered_calls
+from countermand.saga.client.loop_bridge import WaitingCaller
+from countermand.saga.model.errors import CountermandError, Overloaded
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import FrozenModel
+from countermand.saga.policy.limits import SessionPolicyState
+
+SAGA_REF_KEY = "countermand"
+"""The entry of a run's metadata that holds its ``CheckpointSagaRef``. LangGraph copies it into each checkpoint."""
+
+NAMESPACE_PREFIX = "countermand_"
+"""Begins the name of each checkpoint namespace in which Countermand keeps data of its own."""
+
+_EDITS = {"update", "fork"}
+"""The sources of the checkpoints that no task has written."""
+
+WRITER = "countermand_rollback"
+"""The name of the node that adds a notice to a thread."""
+
+MERGED = "countermand_merged"
+"""The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+_NOT_MADE = "The run has stopped here, because the system was overloaded. This call has no result."
+
+REMEMBERED = 50
+"""How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
+
+
+class CheckpointSagaRef(FrozenModel):
+    """What each checkpoint's metadata says about sagas: its own saga and run, and the thread's earlier sagas.
+
+    The saga has a workflow only if its run had a step.
+
+    Attributes:
+        format: The version of these fields. The first is not written.
+        saga: The id of the run's saga.
+        run: The run's name in the positions of its calls. A run that resumes it takes the same name.
+        earlier: What the thread has spent and read before the run.
+        may_stay_open: Whether the saga may wait for the thread's next message (``keep_open``).
+        committed: The last committed sagas, so that the thread learns if one is revoked.
+        unresolved: The sagas that are still being undone, or need an operator.
+        finishes: The saga that has stopped after its pivot, if the run takes it to the end.
+        since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
+        asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
+        resumed_by: The digests of the idempotency keys with which the thread was resumed.
+        answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
+    """
+
+    format: Literal[1] = 1
+    saga: str
+    run: str
+    earlier: SessionPolicyState = SessionPolicyState()
+    may_stay_open: bool = False
+    committed: tuple[str, ...] = ()
+    unresolved: tuple[str, ...] = ()
+    finishes: str = ""
+    since: str = ""
+    asks: tuple[str, ...] = ()
+    resumed_by: tuple[str, ...] = ()
+    answered_at: tuple[str, ...] = ()
+
+
+def without_repeats(*saga_ids: str) -> tuple[str, ...]:
+    """Return the ids in their order, each once."""
+    return tuple(dict.fromkeys(saga_ids))
+
+
+def saga_ref_of(saved: CheckpointTuple) -> CheckpointSagaRef | None:
+    """The saga ref of a checkpoint that a run of a wrapped graph has written; None for an update or a fork."""
+    if saved.metadata.get("source") in _EDITS:
+        return None
+    saga_ref = saved.metadata.get(SAGA_REF_KEY)
+    return None if saga_ref is None else _parsed(saga_ref)
+
+
+@lru_cache(maxsize=64)
+def _parsed(saga_ref: str) -> CheckpointSagaRef:
+    """Parse a saga ref. The result is cached, since all checkpoints of a run have the same one."""
+    try:
+        return CheckpointSagaRef.model_validate_json(saga_ref)
+    except ValidationError as error:
+        raise CountermandError(
+            "the thread's checkpoint is from a newer version of Countermand, or its metadata was changed: upgrade"
+        ) from error
+
+
+@dataclass(frozen=True)
+class StartingCheckpoint:
+    """Where a run starts: the last checkpoint that a run has written, and the ``edits`` (updates and forks) since.
+
+    Attributes:
+        config: Identifies the checkpoint that the earlier run has written.
+        step: That checkpoint's superstep.
+        written: When that checkpoint was written.
+        run_id: The id that a server has given to the earlier run, if one has.
+        is_named: The new run names its checkpoint, as a replay does.
+        writes: That checkpoint's pending writes.
+        is_final: The thread has no node left to run.
+        is_paused_here: The very checkpoint that the new run starts from has interrupts without an answer.
+        interrupts: Those interrupts; or if that checkpoint has none, those that an update has come after.
+        was_overloaded: A task of the earlier run failed with ``Overloaded``.
+        has_unaddressed_resume: The starting checkpoint still has an earlier resume value without an interrupt id.
+        listed: The interrupts that it lists, by task id. A task whose text approval was withdrawn has none.
+        is_answered: The new run's input answers an interrupt.
+    """
+
+    saga_ref: CheckpointSagaRef
+    config: RunnableConfig
+    step: int
+    edits: int
+    written: datetime
+    run_id: object
+    is_named: bool
+    writes: Sequence[PendingWrite]
+    is_final: bool
+    is_paused_here: bool
+    interrupts: tuple[Interrupt, ...]
+    was_overloaded: bool
+    has_unaddressed_resume: bool
+    listed: dict[str, tuple[Interrupt, ...]]
+    is_answered: bool = False
+
+    @property
+    def checkpoint_id(self) -> str:
+        """The id of the checkpoint that the earlier run has written."""
+        return self.config.get("configurable", {})["checkpoint_id"]
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether a task of the earlier run has failed, or was interrupted."""
+        return bool(self.writes)
+
+    def with_saga_ref(self, **changes: object) -> Self:
+        """Return a copy with some fields of its saga ref changed, as if the checkpoint belonged to another saga."""
+        return replace(self, saga_ref=self.saga_ref.model_copy(update=changes))
+
+
+@dataclass
+class GraphThread:
+    """A thread of a graph. Its checkpointer is used in the caller's thread or loop.
+
+    Attributes:
+        graph: The graph, with the checkpointer of the run.
+        checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
+        start: The id of the checkpoint that the run starts from, once ``origin`` has read it; None if there is none.
+    """
+
+    graph: AnyGraph
+    id: str
+    checkpoint_id: str | None
+    start: str | None = None
+
+    @classmethod
+    def of(cls, graph: AnyGraph, config: RunnableConfig) -> Self | None:
+        """The thread of a run; None if it has no checkpointer."""
+        # False, unlike None, also declines a checkpointer that the config brings along.
+        if graph.checkpointer is False:
+            return None
+        bound = (graph.config or {}).get("configurable", {})
+        # LangChain also takes a ``thread_id`` at the top level of a config.
+        settings: dict[str, Any] = {**bound, **config, **(config.get("configurable") or {})}
+        if "thread_id" not in settings:
+            # The graph runs within another runnable, and inherits its config.
+            settings = {**ensure_config().get("configurable", {}), **settings}
+        saver = settings.get(CHECKPOINTER, graph.checkpointer)
+        if not (isinstance(saver, BaseCheckpointSaver) and "thread_id" in settings):
+            return None
+        # ``Pregel.copy`` would lose the list of the types that its checkpoints may contain.
+        graph = copy(graph)
+        graph.checkpointer = saver
+        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"))
+
+    @property
+    def config(self) -> RunnableConfig:
+        """The config that identifies the thread's checkpoint."""
+        checkpoint = {"checkpoint_id": self.checkpoint_id} if self.checkpoint_id else {}
+        return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **checkpoint}}
+
+    @property
+    def saver(self) -> "BaseCheckpointSaver[Any]":
+        """The thread's checkpointer."""
+        return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
+
+    def read_only(self) -> dict[str, object]:
+        """The ``configurable`` of a run that starts from this thread's state, and writes nothing to it."""
+
+        def drop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
+            return config
+
+        async def adrop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
+            return config
+
+        # A copy has all the ways in which a saver reads, such as its serializer and its connections.
+        saver = copy(self.saver)
+        vars(saver).update(put=drop, put_writes=drop, aput=adrop, aput_writes=adrop)
+        return {CHECKPOINTER: saver}
+
+    async def origin(self, caller: WaitingCaller) -> StartingCheckpoint | None:
+        """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
+        edits: list[CheckpointTuple] = []
+        at = self.config
+        while at:
+            saved = await self.read(at, caller)
+            if saved is None:
+                return None
+            is_first_read = not edits
+            if is_first_read:
+                self.start = saved.checkpoint["id"]
+            if saga_ref := saga_ref_of(saved):
+                return self._origin(saved, saga_ref, edits)
+            if saved.metadata.get("source") not in _EDITS:
+                # A graph that was not wrapped has written this checkpoint.
+                return None
+            edits.append(saved)
+            at = saved.parent_config
+        return None
+
+    def _origin(
+        self, saved: CheckpointTuple, saga_ref: CheckpointSagaRef, edits: list[CheckpointTuple]
+    ) -> StartingCheckpoint:
+        """Describe the checkpoint that a run has ``saved``, and the ``edits`` after it, which come newest first."""
+        newest_first = [*edits, saved]
+        start = newest_first[0]
+        interrupts = [pending_interrupts(checkpoint) for checkpoint in newest_first]
+
+        for edit in edits:
+            # A run from an older checkpoint begins with a copy of it, and may have paused before it wrote another.
+            # Only that copy then names the run's saga.
+            if edit.metadata.get("source") == "fork" and (fork_ref := edit.metadata.get(SAGA_REF_KEY)):
+                saga_ref = _parsed(fork_ref)
+                break
+
+        return StartingCheckpoint(
+            saga_ref=saga_ref,
+            config=saved.config,
+            step=saved.metadata.get("step", -1),
+            edits=len(edits),
+            written=datetime.fromisoformat(saved.checkpoint["ts"]),
+            run_id=saved.metadata.get("run_id"),
+            is_named=self.checkpoint_id is not None,
+            writes=saved.pending_writes or [],
+            is_final=not awaited_nodes(start),
+            is_paused_here=bool(interrupts[0]),
+            interrupts=next((pending for pending in interrupts if pending), ()),
+            was_overloaded=has_failed_with(start, Overloaded),
+            has_unaddressed_resume=has_unaddressed_resume(start),
+            listed=interrupts_by_task(start),
+        )
+
+    async def read(self, at: RunnableConfig, caller: WaitingCaller) -> CheckpointTuple | None:
+        """Read a checkpoint."""
+        return await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)
+
+    async def newest(
+        self, at: RunnableConfig, caller: WaitingCaller, *, limit: int, before: RunnableConfig | None = None
+    ) -> list[CheckpointTuple]:
+        """Read the newest checkpoints of a namespace, or those ``before`` one of them; the newest first."""
+
+        def page() -> list[CheckpointTuple]:
+            return [*self.saver.list(at, before=before, limit=limit)]
+
+        async def apage() -> list[CheckpointTuple]:
+            return [saved async for saved in self.saver.alist(at, before=before, limit=limit)]
+
+        return await caller.call(page, apage)
+
+    async def missing_nodes(self, graph: AnyGraph, at: RunnableConfig, caller: WaitingCaller) -> list[str]:
+        """The nodes that a checkpoint has yet to run, and that its graph lacks; also those of its subgraph nodes."""
+        saved = await self.read(at, caller)
+        if saved is None:
+            return []
+        missing = missing_nodes(graph, saved)
+        # Only graphs that are nodes themselves are checked. If a node's function calls graphs, LangGraph can only guess
+        # which one a checkpoint belongs to.
+        subgraphs: dict[str, AnyGraph] = {
+            name: node.bound for name, node in graph.nodes.items() if isinstance(node.bound, Pregel)
+        }
+        if subgraphs:
+            state = await caller.call(self.graph.get_state, self.graph.aget_state, at)
+            for task in state.tasks:
+                if task.name in subgraphs and isinstance(task.state, dict):
+                    missing += await self.missing_nodes(subgraphs[task.name], task.state, caller)
+        return missing
+
+    async def clear_resume_value(self, caller: WaitingCaller) -> None:
+        """Remove the resume value without an interrupt id from the checkpoint that the run starts from."""
+        start = replace(self, checkpoint_id=self.start).config
+        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, CLEAR_RESUME, NO_TASK)
+
+    async def set_interrupts(self, task_id: str, interrupts: tuple[Interrupt, ...], caller: WaitingCaller) -> None:
+        """Replace the interrupts of a task in the checkpoint that the run starts from."""
+        start = replace(self, checkpoint_id=self.start).config
+        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, interrupt_writes(interrupts), task_id)
+
+    async def state(self, caller: WaitingCaller) -> StateSnapshot:
+        """Read the thread's state at its checkpoint."""
+        return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
+
+    async def append_notice(self, report: SagaReport, notice: str, caller: WaitingCaller, *, run_id: object) -> bool:
+        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already.
+
+        ``run_id`` is explained in ``append``. If it is None, the saga's id takes its place, which no run has.
+        """
+        if "messages" not in self.graph.channels:
+            return True
+        added = notice_messages(await self.messages(caller), report, notice)
+        if added:
+            await self.append(added, caller, {"run_id": run_id or report.id})
+        return bool(added)
+
+    async def close_calls(self, caller: WaitingCaller, *, run_id: object) -> None:
+        """Answer the model's last calls as not made: providers reject a conversation in which a call has no answer."""
+        if "messages" not in self.graph.channels:
+            return
+        calls = unanswered_calls(await self.messages(caller))
+        answers = [
+            ToolMessage(_NOT_MADE, tool_call_id=call_id, name=name, status="error") for call_id, name in calls.items()
+        ]
+        if answers:
+            await self.append(answers, caller, {"run_id": run_id or uuid.uuid4().hex})
+
+    async def messages(self, caller: WaitingCaller) -> list[Any]:
+        """Read the ``messages`` of the thread's state."""
+        state = await self.state(caller)
+        return list(state.values.get("messages", ()))
+
+    async def is_answered_by(self, given: object, caller: WaitingCaller) -> bool:
+        """Whether an input answers an interrupted call in its tool's place, which is a way to deny the call."""
+        messages: Any = cast("dict[str, object]", given).get("messages") if isinstance(given, dict) else None
+        try:
+            first, *_ = convert_to_messages(messages if isinstance(messages, list) else [messages])
+        except (ValueError, NotImplementedError):
+            # The input has no messages.
+            return False
+        if not isinstance(first, ToolMessage):
+            return False
+        return first.tool_call_id in unanswered_calls(await self.messages(caller))
+
+    async def append(self, added: Sequence[object], caller: WaitingCaller, metadata: dict[str, object]) -> None:
+        """Append to the state's ``messages``, and drop the tasks that would run next.
+
+        Args:
+            added: The messages.
+            caller: Uses the checkpointer.
+            metadata: Has the server's ``run_id`` of the run that the messages are about. The server deletes a run's
+                checkpoints by it, and LangGraph drops the input of a run whose id is on the last checkpoint.
+        """
+        # Without a reducer, an update replaces the whole list.
+        has_reducer = not isinstance(self.graph.channels["messages"], LastValue)
+        kept = [] if has_reducer else await self.messages(caller)
+        # An update as one of the graph's own nodes would run that node's conditional edges.
+        graph = copy(self.graph)
+        writer = NodeBuilder().subscribe_only("messages").write_to("messages").build()
+        graph.nodes = {**graph.nodes, WRITER: writer}
+
+        async def update(at: RunnableConfig, values: object, as_node: str) -> RunnableConfig:
+            # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
+            config: RunnableConfig = {"configurable": at.get("configurable", {}) | metadata, "metadata": {**metadata}}
+            return await caller.call(graph.update_state, graph.aupdate_state, config, values, as_node)
+
+        # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
+        at = await update(self.config, None, END)
+        at = await update(at, [*kept, *added], WRITER)
+        at = await update(at, None, END)
+        if self.checkpoint_id:
+            # A run from the checkpoint that was named would fork before these messages.
+            self.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
+
+    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller) -> Sequence[object]:
+        """Return an update of ``messages`` that inserts notices before the turn which a resumed run continues."""
+        channel = cast("Any", self.graph.channels.get("messages"))
+        if channel is None:
+            return []
+        messages = await self.messages(caller)
+        known_ids = {getattr(message, "id", None) for message in messages}
+        added: list[BaseMessage] = []
+        for report, notice in notices:
+            added += [message for message in notice_messages([], report, notice) if message.id not in known_ids]
+        if not added:
+            return []
+
+        turn = last_turn(messages)
+        wanted = [*messages[:turn], *added, *messages[turn:]]
+        # Only the state's own reducer knows how its messages are replaced, so both ways are tried on a copy.
+        for update in ([RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):
+            trial = channel.from_checkpoint(copy(messages))
+            with suppress(ValueError, TypeError):
+                if trial.update([update]) and trial.get() == wanted:
+                    return update
+        # The reducer only appends. Providers reject a message between a call and its answer.
+        return [] if unanswered_calls(messages) else added

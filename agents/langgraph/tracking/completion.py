@@ -1,0 +1,429 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""Tracks whether each agent of a run finished, and whether each call that a model requested was made.
+
+An agent is any node that calls a chat model, whatever its name. It is finished if its model's last response ended
+normally, and the graph acted on that response. These agents are not, although their graphs return without an error::
+
+    model: book(flight)    tools: booked    model: "Next I will book the ho"         (the response is cut off)
+    model: book(flight)    tools: booked    middleware: {"jump_to": "end"}           (a limit or a guardrail)
+    model: book(flight)    tools: booked    node: "Sorry, no budget is left."        (the model is not asked again)
+    model: book(flight)    tools: booked    model: book(hotel)    router: END        (the last call is never made)
+
+A tool with ``return_direct``, a structured response and a handoff are normal ends: the model has chosen them.
+
+An early end is recorded as an ``EarlyStop``, and a call with an effect that never reaches its tool as a refusal. By
+default, either one prevents the commit. Any tool without a declared effect counts as a read.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from itertools import takewhile
+from typing import Any, Literal, cast
+
+from langchain_core.messages import AIMessage, ToolCall, ToolMessage
+from langgraph.types import Command
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.langgraph.deduplication.call_record import fingerprint_of
+from countermand.agents.langgraph.deduplication.refused_calls import digests_of_ids
+from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
+from countermand.agents.langgraph.internals import is_for_unknown_tool
+from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition
+from countermand.agents.langgraph.tool_arguments import without_defaults
+from countermand.agents.langgraph.transaction.rollback_notices import describe_call
+from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.agents.models.finish_reasons import why_incomplete
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject
+from countermand.tools import name_index
+
+
+@dataclass
+class TrackedGraphRun:
+    """One run of the outermost graph or of a subgraph.
+
+    Attributes:
+        parent: The position of the task that runs it.
+        name: The graph's name in positions, which stays the same when the graph is run again.
+        path: The names of the nodes and tools that lead to it.
+        resumable: Whether its tasks can be interrupted.
+        interrupted: Whether a task raised an interrupt, or a breakpoint was reached.
+        stopped: Whether the graph has ended at that interrupt.
+        last_response: The last response of a model in the graph.
+        messages: The messages of its state, as its last task received them.
+        step: Its current superstep.
+        may_continue: Whether its refusals roll nothing back, because of a ``rollback`` option.
+    """
+
+    parent: TaskPosition
+    name: str
+    path: tuple[str, ...] = ()
+    resumable: bool = False
+    interrupted: bool = False
+    stopped: bool = False
+    last_response: AIMessage | None = None
+    messages: Sequence[object] = ()
+    step: int = 0
+    may_continue: bool = False
+
+
+@dataclass(frozen=True)
+class AgentNode:
+    """An agent in one of its tasks, with its model's ``responses`` in that task."""
+
+    agent: AgentId
+    position: TaskPosition
+    graph: TrackedGraphRun
+    responses: list[AIMessage] = field(default_factory=list[AIMessage])
+
+
+@dataclass
+class _RequestedToolCall:
+    """A call that a model has asked for.
+
+    Attributes:
+        agent_node: None if only a graph's state has shown the call.
+        progress: The state of the call, if its tool has no effect. The call log tracks all other calls.
+        is_edited: Whether its tool received different arguments after the run was paused for a review.
+    """
+
+    call: ToolCall
+    graph: TrackedGraphRun
+    agent_node: AgentNode | None = None
+    progress: Literal["asked", "made", "failed"] = "asked"
+    is_edited: bool = False
+
+
+_CallKey = tuple[str, str | None]
+"""A call's tool and id. Two agents may use the same id."""
+
+
+class CompletionTracker:
+    """Records in the call log which agents stop early, and which calls never reach their tools.
+
+    Attributes:
+        continues: Whether the run continues from a checkpoint, and not from new input.
+    """
+
+    def __init__(self, transaction: Transaction, may_end_early: Collection[str]) -> None:
+        self.continues = False
+        self._transaction = transaction
+        self._call_log = transaction.call_log
+        self._tools = transaction.graph_tools
+        self._may_end_early = may_end_early
+        self._open: dict[_CallKey, _RequestedToolCall] = {}
+        self._closed: set[_CallKey] = set()
+        # The names that are tools for an agent, because its earlier calls of them were answered.
+        self._answered_names: set[tuple[AgentId, str]] = set()
+        self._stopped_graphs: list[TrackedGraphRun] = []
+
+    def model_asked(self, agent_node: AgentNode, prompt: Sequence[object]) -> None:
+        """Record a prompt, which may have messages that no state has.
+
+        Say a subagent has stopped early after it booked a flight, so that the booking is released. If its parent runs
+        it again with the booking's result in the prompt, the subagent knows of the flight, and need not repeat it.
+        """
+        graph = agent_node.graph
+        self.read(prompt, graph, graph.step)
+        if graph.last_response is not None:
+            # Only the first prompt of a graph shows with what it was started.
+            return
+        # A stopped graph is no longer failed if the same node runs this one, with the results of all its effects.
+        results = {message.tool_call_id for message in prompt if isinstance(message, ToolMessage)}
+        for stopped in self._stopped_graphs:
+            is_same_work = graph.path[: len(stopped.path)] == stopped.path
+            effects = self._call_log.effects_within(stopped.parent, stopped.name)
+            if is_same_work and all(results.intersection(record.call_ids) for record in effects):
+                self._call_log.set_failed(stopped.parent, stopped.name, failed=False)
+
+    def model_responded(self, agent_node: AgentNode, response: AIMessage) -> None:
+        """Record a model's response, which supersedes the agent's earlier ones."""
+        agent_node.responses.append(response)
+        agent_node.graph.last_response = response
+        unfinished = self._call_log.unfinished
+        unfinished.take_up(agent_node.agent, agent_node.position)
+        # The model has seen how its earlier reads have ended. A call with an effect stays open until it is made.
+        for key, earlier in self._open.copy().items():
+            is_same_agent = earlier.agent_node is not None and earlier.agent_node.agent == agent_node.agent
+            if is_same_agent and not self._has_effect(earlier.call, earlier.graph):
+                self._close(key)
+
+        # The agent is not finished until its model reads the results of its calls.
+        calls_tools = any(self._is_tool(agent_node.agent, call["name"]) for call in response.tool_calls)
+        unfinished.set_midway(agent_node.agent, midway=calls_tools)
+        needed_tools: list[str] = []
+        for call in response.tool_calls:
+            name = call["name"]
+            self._open[name, call["id"]] = _RequestedToolCall(call, agent_node.graph, agent_node)
+            if not self._tools.is_known(name):
+                # ``_may_be_removed`` needs to know that this release had no such tool either.
+                unfinished.add_unknown_name(name)
+            if self._has_effect(call, agent_node.graph) and self._transaction.is_shared(name):
+                needed_tools.append(name)
+        # A release that lacks one of these tools must not resume the run. That can't be required of a tool which is
+        # not shared, since a node declares it only while it runs.
+        unfinished.set_asked(agent_node.agent, needed_tools)
+
+        if reason := why_incomplete(response):
+            # The calls of a truncated response are refused, and the model is then called again.
+            has_calls = bool(response.tool_calls or response.invalid_tool_calls)
+            self.stop(agent_node, reason, may_be_retried=has_calls)
+
+    def model_failed(self, agent_node: AgentNode, error: BaseException) -> None:
+        """Record a failed model call. A middleware or the node may turn the error into a normal message."""
+        self._call_log.unfinished.take_up(agent_node.agent, agent_node.position)
+        self.stop(agent_node, f"the agent's model failed with {type(error).__name__}", may_be_retried=True)
+
+    def node_returned(self, agent_node: AgentNode, output: object) -> None:
+        """Record what a node has returned."""
+        for update in _updates_in(output):
+            for answer in _tool_messages_in(update):
+                self._record_tool_result(answer)
+                self._record_replaced_result(agent_node, answer)
+            if reason := self._why_early(agent_node, update):
+                self.stop(agent_node, reason)
+
+    def answered_without_tool(self, output: object) -> Iterator[str]:
+        """The names of the calls that a node's output answers, although no LangChain tool has run for them.
+
+        Ask this before ``node_returned``, which counts those calls as made.
+        """
+        waiting = {
+            call_id: name for (name, call_id), requested in self._open.copy().items() if requested.progress == "asked"
+        }
+        for update in _updates_in(output):
+            if "structured_response" in update:
+                # An agent acknowledges its structured response as if that were a tool's call.
+                continue
+            for answer in _tool_messages_in(update):
+                if answer.tool_call_id in waiting and not is_for_unknown_tool(answer):
+                    yield waiting[answer.tool_call_id]
+
+    def tool_started(self, name: str, call_id: str | None, args: Mapping[str, object]) -> None:
+        """Record that a tool runs with these arguments. A hand-written tool node does not say for which call."""
+        asked = self._open.get((name, call_id))
+        if asked is not None and asked.agent_node is None:
+            # The call comes from a checkpoint. A middleware that only adds arguments has not edited it.
+            asked.is_edited = any(args.get(field) != value for field, value in asked.call["args"].items())
+        for requested in self._open.copy().values():
+            if requested.call["name"] == name and requested.progress == "asked":
+                requested.progress = "made"
+
+    def tool_answered(self, name: str, call_id: str) -> None:
+        """Record that a tool has returned the answer to a call."""
+        if requested := self._open.get((name, call_id)):
+            self._remember_as_tool(requested)
+            if requested.is_edited:
+                self._record_edit(requested)
+        self._close((name, call_id))
+        if self._tools.is_handoff(name):
+            # The second of two handoffs gets an error that its model never reads. Any agent can make up for it.
+            for key, earlier in self._open.copy().items():
+                if earlier.call["name"] == name and earlier.progress == "failed":
+                    self._close(key)
+
+    def _record_edit(self, edited: _RequestedToolCall) -> None:
+        """Let a call that a reviewer has edited replace its original, in case the model asks for that again."""
+        for record in self._call_log.calls_within(edited.graph.parent, edited.graph.name):
+            if edited.call["id"] in record.call_ids and record.position[-1].step == edited.graph.step:
+                record.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
+
+    def read(self, messages: Sequence[object], graph: TrackedGraphRun, step: int) -> None:
+        """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
+
+        A limit, a reviewer or the application may answer in its place.
+
+        Args:
+            messages: The messages of a state or a prompt. Only the model's last calls and their answers are read.
+            graph: The graph that has those messages.
+            step: The superstep that received them.
+        """
+        answers = list(takewhile(lambda message: isinstance(message, ToolMessage), reversed(messages)))
+        asking = messages[-len(answers) - 1] if len(messages) > len(answers) else None
+        if not isinstance(asking, AIMessage):
+            return
+
+        by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
+        for call in asking.tool_calls:
+            key = (call["name"], call["id"])
+            answer = by_id.get(call["id"] or "")
+            if answer is None:
+                self._open.setdefault(key, _RequestedToolCall(call, graph))
+            elif self._has_effect(call, graph) or self._may_be_removed(call, answer):
+                # The answers that new input brings along are those of earlier sagas.
+                is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
+                if is_of_this_saga:
+                    # The call log ignores this if the call reached its tool. The previous superstep wrote the result.
+                    self._refuse(call, graph, step - 1, f"{answer.text:.200}")
+                self._close(key)
+            else:
+                self._record_tool_result(answer)
+
+    def graph_ended(self, graph: TrackedGraphRun, *, failed: bool) -> None:
+        """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""
+        unfinished = self._call_log.unfinished
+        if not (failed or unfinished.has_stop_within(graph.parent, graph.name)):
+            return
+        self._call_log.set_failed(graph.parent, graph.name, failed=True)
+        if not failed:
+            # Unlike a failed graph, this one has returned its messages, with which its parent may run it again.
+            self._stopped_graphs.append(graph)
+            self._call_log.graph_stopped(graph.parent, graph.name)
+        # Another run of the graph counts as a retry if it follows an error, or if it has to repeat this run's effects.
+        if failed or self._call_log.effects_within(graph.parent, graph.name):
+            unfinished.allow_retry(graph.parent, graph.name)
+
+    def run_ended(self) -> None:
+        """Account for the calls that are still open. Until now, another node or an outer graph could make them."""
+        for requested in self._open.copy().values():
+            if not self._has_effect(requested.call, requested.graph):
+                self._stop_for_open_read(requested)
+            # Code that makes the call with the model's arguments need not add an answer to the messages.
+            elif not self._call_log.has_succeeded(
+                requested.call["name"], self._arguments(requested.call, requested.graph)
+            ):
+                self._refuse(
+                    requested.call, requested.graph, requested.graph.step, "the run ended before this call was made"
+                )
+
+    def _stop_for_open_read(self, requested: _RequestedToolCall) -> None:
+        """Count an agent as stopped if it did not receive the result of its last call, whose tool has no effect."""
+        name = requested.call["name"]
+        if requested.agent_node is None:
+            # The call was only in a state's messages, so no agent of this run is known to wait for it.
+            return
+        if requested.progress == "failed":
+            self.stop(requested.agent_node, f"the agent's call of {name} failed, and its model was not asked again")
+        elif requested.progress == "asked" and self._is_tool(requested.agent_node.agent, name):
+            self.stop(requested.agent_node, f"the run ended before the agent's call of {name} was made")
+
+    def _may_be_removed(self, call: ToolCall, answer: ToolMessage) -> bool:
+        """Whether a call may be one of a tool that a release has removed, rather than of a name that a model made up.
+
+        Say a model asks for ``pay``, and its process dies before the saga hears of that. The next release has no
+        ``pay``, and continues the run. Nothing tells whether that tool had an effect, so its call counts as refused.
+        """
+        return (
+            self.continues and is_for_unknown_tool(answer) and not self._call_log.unfinished.was_unknown(call["name"])
+        )
+
+    def _record_tool_result(self, answer: ToolMessage) -> None:
+        """Record the answer to a call whose tool has no effect."""
+        for requested in self._open.copy().values():
+            if requested.call["id"] == answer.tool_call_id and answer.name in {None, requested.call["name"]}:
+                requested.progress = "failed" if answer.status == "error" else "made"
+                self._remember_as_tool(requested)
+
+    def _record_replaced_result(self, agent_node: AgentNode, answer: ToolMessage) -> None:
+        """Release a successful call that its node answers with an error, as when a middleware fails after the tool."""
+        if answer.status != "error":
+            return
+        for record in self._call_log.calls_in_superstep(agent_node.position, answer.tool_call_id):
+            if record.has_result and not record.superseded and record.position == agent_node.position:
+                self._call_log.result_dropped(record)
+
+    def _remember_as_tool(self, requested: _RequestedToolCall) -> None:
+        """Record that a call was answered, so that its agent's later calls of that name expect an answer too."""
+        if requested.agent_node is not None:
+            self._answered_names.add((requested.agent_node.agent, requested.call["name"]))
+
+    def _why_early(self, agent_node: AgentNode, update: Mapping[str, object]) -> str:
+        """Return why a node's update ends its agent early, or an empty string if it does not."""
+        models_last = agent_node.graph.last_response
+        is_done = models_last is not None and not models_last.tool_calls
+        if update.get("jump_to") == "end" and not is_done:
+            return "a middleware ended the agent before it was done"
+        said = _last_response_in(update)
+        if said is None or said.tool_calls:
+            return ""
+        if models_last is not None and models_last.tool_calls and said.id == models_last.id:
+            # As ``create_react_agent`` does at its recursion limit.
+            return "the agent dropped its model's last calls"
+        if not agent_node.responses and self._call_log.unfinished.is_midway(agent_node.agent):
+            return "the agent answered without its model, which has not seen the results of its calls"
+        if said in agent_node.responses[:-1]:
+            # A later model call of the node, such as a guardrail's, did not replace this response.
+            return why_incomplete(said)
+        return ""
+
+    def stop(self, agent_node: AgentNode, reason: str, *, may_be_retried: bool = False) -> None:
+        """Record that an agent has ended early, unless ``may_end_early`` says that no work is left undone then."""
+        path = agent_node.agent.path
+        # A middleware's name may have brackets, which a pattern would take for a set of characters.
+        if any(path == declared or fnmatchcase(path, declared) for declared in self._may_end_early):
+            # Its open reads would count as another early end. A call with an effect still has to be made.
+            for key, requested in self._open.copy().items():
+                if requested.graph is agent_node.graph and not self._has_effect(requested.call, requested.graph):
+                    self._close(key)
+            return
+        stop = EarlyStop(
+            agent=agent_node.agent, position=agent_node.position, reason=reason, may_be_retried=may_be_retried
+        )
+        self._call_log.unfinished.stop(stop)
+
+    def _refuse(self, call: ToolCall, graph: TrackedGraphRun, step: int, why: str) -> None:
+        """Record a refusal for a call that no task made, and that therefore has no position of its own."""
+        requested = self._open.get((call["name"], call["id"]))
+        is_from_checkpoint = requested is None or requested.agent_node is None
+        if is_from_checkpoint and self._call_log.replays:
+            # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
+            # alternative has replaced would look blocked.
+            return
+        tool = name_index.current_name(call["name"])
+        args = self._arguments(call, graph)
+        position = (*graph.parent, PositionSegment(graph.name, step, "blocked"))
+        record = self._call_log.add_blocked(position, tool, args, call["id"] or "")
+        if record is None:
+            return
+        ids = digests_of_ids(self._tools.declarations(tool, in_subgraph=bool(graph.parent)), args)
+        record.describe(describe_call(tool, args), ids)
+        record.apply_rollback_option(may_be_refused=graph.may_continue)
+        record.refuse(masked(f"{call['name']}: {why}"))
+
+    def _close(self, key: _CallKey) -> None:
+        self._open.pop(key, None)
+        self._closed.add(key)
+
+    def _arguments(self, call: ToolCall, graph: TrackedGraphRun) -> JsonObject:
+        """Return a call's arguments in the form by which the call log compares calls."""
+        args: JsonObject = to_jsonable_python(call["args"], fallback=str)
+        declared = self._tools.declarations(call["name"], in_subgraph=bool(graph.parent))
+        # Of several tools with that name, nothing says whose defaults apply.
+        return without_defaults(declared[0], args) if len(declared) == 1 else args
+
+    def _has_effect(self, call: ToolCall, graph: TrackedGraphRun) -> bool:
+        return self._tools.has_effect(call["name"], in_subgraph=bool(graph.parent))
+
+    def _is_tool(self, agent: AgentId, name: str) -> bool:
+        """Whether an agent's call expects an answer. A structured response, or a signal to stop, is a call too."""
+        return self._tools.is_known(name) or (agent, name) in self._answered_names
+
+
+def _updates_in(output: object) -> Iterator[Mapping[str, object]]:
+    """The state updates in what a node has returned: a dict, a ``Command``, or a list of these."""
+    match output:
+        case Command(update=update):
+            yield from _updates_in(update)
+        case Mapping():
+            yield output
+        case list() | tuple():
+            for part in output:
+                yield from _updates_in(part)
+        case _:
+            pass
+
+
+def _tool_messages_in(update: Mapping[str, object]) -> Iterator[ToolMessage]:
+    """The answers to calls in an update, under whichever key its graph keeps them."""
+    for value in update.values():
+        items = value if isinstance(value, list) else [value]
+        yield from (item for item in items if isinstance(item, ToolMessage))
+
+
+def _last_response_in(update: Mapping[str, Any]) -> AIMessage | None:
+    """Return the last message of an update, if that is a model's. An update may have one message, or a list."""
+    messages = update.get("messages")
+    last = messages[-1] if isinstance(messages, list) and messages else messages
+    return last if isinstance(last, AIMessage) else None

@@ -1,0 +1,744 @@
+"""``TaskTracker``: the callback handler by which a run sees each task of its graph and of all graphs within it.
+
+The call log has to know which task makes a call, and which tasks fail or run again. LangGraph has no hook for that, so
+the tracker reads it from LangChain's callbacks. Those report a tree of LangChain runs, each with its parent's id::
+
+    the graph                     a ``TrackedGraphRun``
+      node "tools"                a task: its metadata has another task id than its parent's
+        tool "research"           within that task
+          a subagent's graph      a ``TrackedGraphRun``, known as such only when its first task starts
+            node "model"          a task, at a position below that of "tools"
+
+A task that LangGraph retries or resumes keeps its id, and gets a new LangChain run. Each is a ``_TaskAttempt``. An
+attempt may keep running after it, or an enclosing task, fails or times out (``TaskContext.is_left_over``).
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
+from typing import Any, NamedTuple, NoReturn, cast
+from uuid import UUID
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
+from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
+from langgraph.errors import GraphBubbleUp, GraphInterrupt, ParentCommand
+from typing_extensions import override
+
+from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware
+from countermand.agents.langgraph.calls.parallel_calls import (
+    ParallelCall,
+    ParallelCallOrder,
+    ParallelCallSlot,
+    ParallelCallStatus,
+)
+from countermand.agents.langgraph.calls.scope import TASK, CallScope
+from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
+from countermand.agents.langgraph.deduplication.unfinished_work import AgentId
+from countermand.agents.langgraph.internals import (
+    ScratchpadCounters,
+    current_messages,
+    has_memory,
+    is_breakpoint,
+    is_called,
+    is_pause,
+    namespace_of,
+    path_of,
+    subgraph_number,
+)
+from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.task_positions import (
+    CALLED,
+    DETACHED,
+    HANDLER,
+    ChildTaskId,
+    PositionSegment,
+    TaskPosition,
+    is_handled,
+)
+from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering, ChildTaskStart, last_start
+from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
+from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
+from countermand.agents.langgraph.tracking.malformed_calls import reject_call
+from countermand.saga.model.errors import CountermandError
+from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
+
+MAY_CONTINUE = "__countermand_may_continue"
+"""The entry of the metadata by which a nested graph whose refusals roll nothing back marks its tasks."""
+
+
+@dataclass
+class _TaskAttempt:
+    """One attempt at a task.
+
+    Attributes:
+        id: LangGraph's id of the task, under which its writes are stored.
+        path: The names of the nodes and tools that lead to it, and of its own node.
+        agent_node: The agent that the task is, if it calls a model.
+        run_id: The id of the attempt's LangChain run.
+        children: The ``@task``s and subgraphs of all its task's attempts.
+        may_call: The undeclared tools that a model has asked for, and that have no answer in the attempt's state.
+        detached: How many graphs with a thread of their own the attempt has run.
+        error: What the attempt has raised.
+    """
+
+    id: str
+    task: TaskContext
+    graph: TrackedGraphRun
+    path: tuple[str, ...]
+    agent_node: AgentNode
+    run_id: UUID
+    children: ChildTaskNumbering
+    may_call: Sequence[str]
+    detached: int = 0
+    error: BaseException | None = None
+
+
+class SuperstepShift(NamedTuple):
+    """Updates or a fork have inserted supersteps: ``after`` which one, and how many ``at_most``."""
+
+    after: int
+    at_most: int
+
+
+class SubgraphRun(NamedTuple):
+    """A subgraph that a task has run. It need not have had a task of its own.
+
+    Attributes:
+        parent: That task's position.
+        number: Its number among that task's subgraphs.
+        path: The names of the nodes and tools that lead to it.
+        namespace: The namespace of its checkpoints.
+    """
+
+    parent: TaskPosition
+    number: int
+    path: str
+    namespace: str
+
+
+class TaskTracker(GraphCallbackHandler):
+    """Gives each task its position, and tells the call log which code has failed or runs again.
+
+    Attributes:
+        countermand_scope: The scope of the run's calls. A graph with a thread of its own inherits only the callbacks,
+            so its tools look for a handler with an attribute of this name.
+        root: The run of the outermost graph.
+        output: What that graph has returned.
+        completion: Tracks whether its agents finish.
+        at_breakpoints: The subgraphs of the tasks that a breakpoint within them has paused.
+        interrupt_ids: The ids of the interrupts that tasks have raised.
+        superstep_shift: Set until the first task shows how many supersteps an update or a fork has inserted.
+    """
+
+    # The callbacks run in the context of the code that they report, and their errors are not swallowed.
+    run_inline = True
+    raise_error = True
+
+    def __init__(self, outer: CallScope, options: TransactionOptions, root: TrackedGraphRun) -> None:
+        self._tasks: dict[str, TaskContext] = {}
+        self.countermand_scope = outer.nested(options, self._tasks)
+        self.root = root
+        self.output: object = None
+        self.completion = CompletionTracker(outer.transaction, options.may_end_early)
+        self.superstep_shift: SuperstepShift | None = None
+        self.at_breakpoints: list[SubgraphRun] = []
+        self.interrupt_ids: set[str] = set()
+        self._handoffs = HandoffGuard(outer.transaction, self.completion)
+        self._transaction = outer.transaction
+        self._call_log = outer.transaction.call_log
+        # By LangGraph's id of a task, its latest attempt.
+        self._attempts: dict[str, _TaskAttempt] = {}
+        # By the id of a LangChain run: the task within which it takes place, its parent, and what it is.
+        self._within: dict[UUID | None, _TaskAttempt | None] = {}
+        self._parents: dict[UUID | None, UUID | None] = {}
+        self._graphs: dict[UUID | None, TrackedGraphRun] = {}
+        self._tool_names: dict[UUID | None, str] = {}
+        self._agent_nodes: dict[UUID, AgentNode] = {}
+        # The calls of each model's message that has several.
+        self._call_orders: dict[object, ParallelCallOrder] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a task has started."""
+        return bool(self._attempts)
+
+    @override
+    def on_chain_start(
+        self,
+        serialized: dict[str, Any] | None,
+        inputs: object,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if not self._graphs:
+            # The first LangChain run is the outermost graph.
+            self._graphs[run_id] = self.root
+            self._within[run_id] = None
+            self._call_log.running_graphs.add(((), self.root.name))
+            return
+
+        metadata = metadata or {}
+        # ``ChildTaskNumbering`` learns from this with which name and input a subgraph starts.
+        last_start.set(ChildTaskStart(kwargs.get("name") or "", inputs))
+        task_id: str = metadata.get(TASK, "")
+        outer = self._within.get(parent_run_id)
+        # The runnables within a task have its metadata, too.
+        is_within_that_task = outer is not None and outer.id == task_id
+        # After a handoff, LangGraph runs the node's routers outside of its task's LangChain run.
+        earlier = self._attempts.get(task_id)
+        if earlier and isinstance(earlier.error, ParentCommand) and self._parents[earlier.run_id] == parent_run_id:
+            attempt = earlier
+        elif task_id and parent_run_id in self._within and not is_within_that_task:
+            attempt = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
+        else:
+            attempt = outer or self._attempts.get(task_id)
+            self._find_counters()
+        self._within[run_id] = attempt
+        self._parents[run_id] = parent_run_id
+
+    @override
+    def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
+        if graph := self._graphs.get(run_id):
+            if graph is self.root:
+                self.output = outputs
+            self._read_messages(graph, outputs, graph.step + 1)
+            self._end_graph(graph, self._within.get(run_id), None)
+        elif attempt := self._task_of(run_id):
+            self._pause_for_approval(attempt)
+            self._record_plain_functions(attempt.graph, self.completion.answered_without_tool(outputs))
+            self.completion.node_returned(attempt.agent_node, outputs)
+            # After a timeout, an attempt may return when the next one has begun.
+            if self._attempts[attempt.id] is attempt:
+                attempt.children.parent_returned()
+                self._call_log.unfinished.task_returned(attempt.task.position)
+
+    @override
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        attempt = self._within.get(run_id)
+        if graph := self._graphs.get(run_id):
+            hidden = self._hidden_by_handoff(graph) if isinstance(error, ParentCommand) else None
+            self._end_graph(graph, attempt, hidden or error)
+            if hidden:
+                raise hidden
+            return
+
+        failed_task = self._task_of(run_id)
+        if failed_task:
+            failed_task.error = error
+            if isinstance(error, ParentCommand):
+                self._handoffs.task_left_graph(failed_task.agent_node, error)
+            # The node returns no answers, so nothing shows which of those calls it has made.
+            self._record_plain_functions(failed_task.graph, failed_task.may_call)
+        if attempt and isinstance(error, GraphInterrupt):
+            # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
+            attempt.graph.interrupted = True
+            if failed_task:
+                self._record_pause(failed_task, error)
+            return
+
+        # A tool may have raised an error of its own for a call's interrupt. A cancellation is never replaced.
+        if failed_task and isinstance(error, Exception):
+            self._pause_for_approval(failed_task)
+        if is_failure(error):
+            self._record_failure(run_id)
+
+    @override
+    def on_interrupt(self, event: GraphInterruptEvent) -> None:
+        if graph := self._graphs.get(event.run_id):
+            graph.interrupted = True
+            graph.stopped = True
+
+    @override
+    def on_tool_start(
+        self,
+        serialized: dict[str, Any],
+        input_str: str,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        name = serialized["name"]
+        self._record_within_task(run_id, parent_run_id)
+        self._tool_names[run_id] = name
+        self.completion.tool_started(name, kwargs.get("tool_call_id"), kwargs.get("inputs") or {})
+        self._transaction.graph_tools.tool_started(name, metadata or {})
+
+        attempt = self._within[run_id]
+        if attempt and not attempt.task.messages:
+            # A resumed run may begin with this task, and the policy must still know what the thread has read.
+            attempt.task.messages = current_messages()
+        # A tool that another tool calls is not one of the calls in the model's message.
+        if attempt and parent_run_id not in self._tool_names:
+            self._assign_slot(attempt, name, kwargs.get("tool_call_id"), run_id)
+
+        if DECLARED not in (metadata or {}):
+            self._innermost_scope().record_undeclared(name)
+
+    @override
+    def on_retriever_start(
+        self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+    ) -> None:
+        # A retriever may run a graph or a declared tool, whose callbacks name it as their parent.
+        self._record_within_task(run_id, parent_run_id)
+
+    @override
+    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        self._check_handoff(run_id, output)
+        # A tool with ``handle_tool_error`` returns its error.
+        has_failed = error_in(output) is not None
+        self._end_call(run_id, ParallelCallStatus.FAILED if has_failed else ParallelCallStatus.SUCCEEDED)
+        if has_failed:
+            self._record_failure(run_id)
+        elif message := message_in(output):
+            self.completion.tool_answered(self._tool_names.get(run_id, ""), message.tool_call_id)
+
+    @override
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_call(run_id, ParallelCallStatus.PAUSED if is_pause(error) else ParallelCallStatus.FAILED, error)
+        if is_failure(error):
+            self._record_failure(run_id)
+
+    @override
+    def on_chat_model_start(
+        self,
+        serialized: dict[str, Any],
+        messages: list[list[BaseMessage]],
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        invocation_params: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        attempt = self._within.get(parent_run_id)
+        self._find_counters()
+        # LangChain marks the calls that its middleware makes for itself, as for a summary.
+        if attempt is None or "lc_source" in (metadata or {}):
+            return
+        agent_node = attempt.agent_node
+        path = self._path_to(parent_run_id)
+        is_within_tool = path != attempt.path
+        if is_within_tool:
+            if not (invocation_params or {}).get("tools"):
+                # A tool uses the model for its own result, as a translation does. No work depends on that answer.
+                return
+            agent_node = AgentNode(AgentId("/".join(path)), agent_node.position, agent_node.graph)
+        self._agent_nodes[run_id] = agent_node
+        self.completion.model_asked(agent_node, messages[0])
+
+    @override
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        agent_node = self._agent_nodes.pop(run_id, None)
+        if agent_node and is_failure(error):
+            self.completion.model_failed(agent_node, error)
+
+    def model_responded(self, run_id: UUID, response: AIMessage) -> None:
+        """Record the response of the model call with this id."""
+        agent_node = self._agent_nodes.pop(run_id, None)
+        if agent_node:
+            self.completion.model_responded(agent_node, response)
+
+        has_calls_or_stops = self._call_log.records or self._call_log.unfinished.stops
+        if has_calls_or_stops and not self._transaction.saga_client.started:
+            # A pause would start the saga, to keep those for the resumed run. The saga needs its principal then, which
+            # can be read only now, within a task.
+            self._transaction.apply_options()
+
+        # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
+        in_subgraph = agent_node is None or agent_node.graph is not self.root
+        for call in response.invalid_tool_calls:
+            name = call["name"] or ""
+            if self._transaction.graph_tools.has_effect(name, in_subgraph=in_subgraph):
+                scope = current_scope() or self.countermand_scope
+                scope.record_invalid(name, None, "its arguments are invalid")
+
+    def run_failed(self, error: BaseException | None) -> None:
+        """Require the tasks through which an error has ended the run to run again, before a resumed run commits."""
+        for attempt in [*self._attempts.values()]:
+            if attempt.error is error and not _is_in_handler(attempt) and attempt.graph.resumable:
+                self._call_log.unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
+
+    def _check_handoff(self, run_id: UUID, output: object) -> None:
+        """Give the model an error in place of a handoff that can't take place together with its other calls."""
+        attempt = self._within.get(run_id)
+        slot = attempt.task.slots.get(run_id) if attempt else None
+        if attempt is None or slot is None:
+            return
+        if reason := self._handoffs.review(self._innermost_scope(), attempt.task, attempt.agent_node, slot, output):
+            self._end_call(run_id, ParallelCallStatus.FAILED)
+            self._record_failure(run_id)
+            reject_call(slot.call.name, reason)
+
+    def _hidden_by_handoff(self, graph: TrackedGraphRun) -> Exception | None:
+        """The error or the interrupts of the tasks parallel to a handoff, which LangGraph would drop.
+
+        Raised in the handoff's place, they let the graph be retried or resumed. The handoff's task then runs again.
+        """
+        tasks = [each for each in [*self._attempts.values()] if each.graph is graph and not self._caller_of(each)]
+        pauses: list[GraphInterrupt] = []
+        for attempt in tasks:
+            error = attempt.error
+            if any(is_handled(attempt.task.position, by=other.task.position) for other in tasks):
+                continue
+            if isinstance(error, GraphInterrupt):
+                pauses.append(error)
+            elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
+                return error
+        return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]]) if pauses else None
+
+    def _task_of(self, run_id: UUID) -> _TaskAttempt | None:
+        """Return the attempt that a LangChain run is; None for a runnable within a task."""
+        attempt = self._within.get(run_id)
+        return attempt if attempt and attempt.run_id == run_id else None
+
+    def _caller_of(self, attempt: _TaskAttempt) -> _TaskAttempt | None:
+        """Return the task that has called a ``@task``; None for any other kind of task."""
+        if attempt.task.position[-1].graph != CALLED:
+            return None
+        return self._within[self._parents[attempt.run_id]]
+
+    def _record_within_task(self, run_id: UUID, parent_id: UUID | None) -> None:
+        """Register a LangChain run that belongs to the same task as its parent."""
+        self._within[run_id] = self._within.get(parent_id)
+        self._parents[run_id] = parent_id
+        self._find_counters()
+
+    def _assign_slot(self, attempt: _TaskAttempt, name: str, call_id: str | None, run_id: UUID) -> None:
+        """Give a call its slot among the parallel calls of its message, if there are any."""
+        # An agent's task gets only its own call, and the last node with a state got that before the model answered.
+        messages = current_messages() or attempt.task.messages
+        asked, answers = _last_calls(messages, attempt.graph.last_response)
+        if len(asked) <= 1:
+            return
+        position = attempt.task.position
+        # An agent has a task for each call, and another graph one for all. A retry of that one begins again.
+        superstep = (position[:-1], position[-1].graph, position[-1].step)
+        made_in = superstep if attempt.task.only_call else attempt.run_id
+        key = (made_in, *(call["id"] for call in asked))
+        if key not in self._call_orders:
+            calls = [self._parallel_call(call, answers.get(call["id"]), attempt) for call in asked]
+            # The tools of a message start in several threads.
+            self._call_orders.setdefault(key, ParallelCallOrder(calls))
+        siblings = self._call_orders[key]
+        if call := siblings.begin(name, call_id, attempt.id):
+            attempt.task.slots[run_id] = ParallelCallSlot(siblings, call)
+
+    def _parallel_call(self, call: ToolCall, answer: ToolMessage | None, attempt: _TaskAttempt) -> ParallelCall:
+        """Describe a call of a message. It may have ended already, before the run was paused."""
+        in_subgraph = attempt.graph is not self.root
+        declared = self._transaction.graph_tools.declarations(call["name"], in_subgraph=in_subgraph)
+        sibling = ParallelCall(call["name"], call["id"], declared[0] if declared else None)
+        # A call that has ended in a paused superstep has no answer in the state yet. Only the call log knows of it.
+        made = self._call_log.calls_in_superstep(attempt.task.position, call["id"])
+        earlier = made[0] if made else None
+        if answer is not None:
+            sibling.status = ParallelCallStatus.FAILED if answer.status == "error" else ParallelCallStatus.SUCCEEDED
+        elif earlier is not None and earlier.refusal and not earlier.released:
+            sibling.status = ParallelCallStatus.FAILED
+        elif earlier is not None and earlier.has_result:
+            sibling.status = ParallelCallStatus.SUCCEEDED
+        sibling.was_made = earlier is not None and earlier.done
+        return sibling
+
+    def _end_call(self, run_id: UUID, status: ParallelCallStatus, error: BaseException | None = None) -> None:
+        """Unblock the calls of the same message that are waiting for this one."""
+        attempt = self._within.get(run_id)
+        slot = attempt.task.slots.pop(run_id, None) if attempt else None
+        if slot:
+            slot.siblings.end(slot.call, status, error)
+
+    def _path_to(self, run_id: UUID | None) -> tuple[str, ...]:
+        """The names of the nodes and tools within which a LangChain run takes place."""
+        attempt = cast("_TaskAttempt", self._within[run_id])
+        tools: list[str] = []
+        while run_id is not None and run_id != attempt.run_id:
+            if run_id in self._tool_names:
+                tools.insert(0, self._tool_names[run_id])
+            run_id = self._parents.get(run_id)
+        return (*attempt.path, *tools)
+
+    def _start_task(
+        self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
+    ) -> _TaskAttempt:
+        """Register an attempt at a task, and release the calls whose results the graph has lost with earlier ones."""
+        node = metadata["langgraph_node"]
+        step = metadata["langgraph_step"]
+        outer = self._within[parent_id]
+        caller = outer if outer and is_called(metadata) else None
+        if caller:
+            # A ``@task`` has no graph of its own, and belongs to that of its caller.
+            graph = caller.graph
+            position = (*caller.task.position, PositionSegment(CALLED, 0, path_of(metadata)))
+            names = (*caller.path, node)
+            self._find_counters()
+        else:
+            graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id, step)
+            graph.step = step
+            position = (*graph.parent, PositionSegment(graph.name, step, path_of(metadata)))
+            names = (*graph.path, node)
+        self._finish_superstep_shift(graph, step)
+
+        earlier = self._attempts.get(task_id)
+        if earlier:
+            # After a timeout, that attempt may still be running.
+            earlier.task.has_failed = True
+        agent_node = AgentNode(AgentId("/".join(names), agent_in(metadata) or ""), position, graph)
+        self._call_log.task_started(position)
+        self._call_log.unfinished.task_started(position)
+        self._call_log.unfinished.take_up(agent_node.agent, position)
+
+        # A nested wrapped graph passes its ``rollback`` option in the metadata, and a block in its scope.
+        scope = current_scope()
+        graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
+        self._read_messages(graph, inputs, step)
+        if self.completion.continues and not self._transaction.saga_client.started:
+            self._recall_undeclared(graph)
+        may_call = self._unanswered_undeclared(graph)
+        self._check_plain_functions(graph, may_call)
+
+        resumable_id = task_id if graph.resumable else None
+        task = TaskContext(position, resumable_id, _only_call(inputs), graph.messages, outer.task if outer else None)
+        self._tasks[task_id] = task
+        if caller:
+            caller.children.task_started(cast("ChildTaskId", position[-1].child), task, ChildTaskStart(node, inputs))
+        if earlier:
+            children = earlier.children
+        else:
+            children = ChildTaskNumbering(task_id, self._transaction, may_be_resumed=self.completion.continues)
+        children.begin_attempt(task)
+
+        attempt = _TaskAttempt(task_id, task, graph, names, agent_node, run_id, children, may_call)
+        self._attempts[task_id] = attempt
+        return attempt
+
+    def _finish_superstep_shift(self, graph: TrackedGraphRun, step: int) -> None:
+        """Correct the estimate of how many supersteps were inserted, now that the first task has its ``step``."""
+        if self.superstep_shift is None:
+            return
+        after, at_most = self.superstep_shift
+        self.superstep_shift = None
+        self._call_log.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+
+    def _find_counters(self) -> None:
+        """Pass LangGraph's counters for the running task's ``@task``s and subgraphs to ``ChildTaskNumbering``.
+
+        Only callbacks for code within a task can see those counters, so the start callbacks look for them.
+        """
+        counters = ScratchpadCounters.of_running_task()
+        if counters is None:
+            return
+        if attempt := self._attempts.get(counters.task_id):
+            attempt.children.number_with(counters)
+
+    def _start_graph(self, task_id: str, run_id: UUID | None, step: int) -> TrackedGraphRun:
+        """Register a subgraph when its first task starts, since no callback announces a subgraph."""
+        outer = cast("_TaskAttempt", self._within[run_id])
+        number = subgraph_number(task_id)
+        if number is None:
+            # The graph was invoked with a thread of its own. LangGraph gives it no number, so it is counted here.
+            if self._transaction.options.dry_run:
+                self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
+            name = f"{DETACHED}{outer.detached}"
+            outer.detached += 1
+        else:
+            # LangGraph leaves the number out of the id of an error handler that it resumes. So 0 may be wrong, and the
+            # outer task's counter decides.
+            name = str(number or outer.children.number_of_running_subgraph())
+        outer.children.subgraph_started(outer.children.number_of_running_subgraph(), has_memory=has_memory(task_id))
+
+        position = outer.task.position
+        resumable = outer.graph.resumable and number is not None
+        graph = TrackedGraphRun(position, name, self._path_to(run_id), resumable)
+        self._graphs[run_id] = graph
+
+        # The subgraph may make a call without the outer task's messages, which the policy has to know.
+        outer.task.show_messages(self._transaction)
+        # If a tool or a runnable around the subgraph fails later, the subgraph's result is lost with it.
+        outer.task.on_failure.append((run_id, partial(self._call_log.set_failed, position, name, failed=True)))
+        # An earlier attempt may have failed under the same name.
+        self._call_log.set_failed(position, name, failed=False)
+        self._call_log.running_graphs.add((position, name))
+        self._call_log.graph_started(position, name, step)
+        return graph
+
+    def _stop(self, reason: str) -> NoReturn:
+        """Raise an error that the graph can't hide by handling it."""
+        error = CountermandError(reason)
+        self._transaction.fail(error)
+        raise error
+
+    def _end_graph(self, graph: TrackedGraphRun, outer: _TaskAttempt | None, error: BaseException | None) -> None:
+        """Record how a subgraph ended. ``WrappedGraphRun`` does that for the outermost graph, which has no task."""
+        self._call_log.running_graphs.discard((graph.parent, graph.name))
+        if outer is None:
+            return
+        # The policy has to see what this graph's tools have returned. The outer graph may get only a summary of that.
+        self._transaction.reads.scan(graph.messages, of_user=False, tainted=self._transaction.earlier.tainted)
+
+        has_own_thread = graph.name.startswith(DETACHED)
+        is_interrupted = isinstance(error, GraphInterrupt)
+        if not has_own_thread:
+            child = ChildTaskId("graph", int(graph.name))
+            if is_failure(error):
+                outer.children.set_failed(child)
+            if is_interrupted:
+                outer.children.set_paused(child)
+        if error is None:
+            self._call_log.graph_returned(graph.parent, graph.name)
+            self._handoffs.graph_returned(graph)
+        elif isinstance(error, ParentCommand):
+            self._handoffs.graph_left(graph, error)
+
+        # An interrupted subgraph has not ended, since it is resumed with the run. But a graph with its own thread
+        # returns at its interrupt, and the outer graph continues without it. So that counts as a failure.
+        is_left_paused = graph.stopped and has_own_thread
+        if is_left_paused or not is_interrupted:
+            self.completion.graph_ended(graph, failed=is_left_paused or is_failure(error))
+
+    def _read_messages(self, graph: TrackedGraphRun, state: object, step: int) -> None:
+        """Look at the ``messages`` of a graph's state, which may be a dict or an object."""
+        match state:
+            case {"messages": object() as messages} | object(messages=object() as messages):
+                graph.messages = cast("list[object]", messages) if isinstance(messages, list) else ()
+                self.completion.read(graph.messages, graph, step)
+            case _:
+                pass
+
+    def _recall_undeclared(self, graph: TrackedGraphRun) -> None:
+        """Record the undeclared tools in the messages of a run that was interrupted before its first step.
+
+        A rollback has to name those tools, and no saga has kept their names over the pause.
+        """
+        this_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages))
+        for message in this_turn:
+            if not isinstance(message, ToolMessage) or is_handoff_back(message):
+                continue
+            if message.name and self._is_undeclared(message.name, graph):
+                self.countermand_scope.record_undeclared(message.name, has_run=True)
+
+    def _unanswered_undeclared(self, graph: TrackedGraphRun) -> list[str]:
+        """The undeclared tools that the last message of a model calls, and that have no answer in the graph's state.
+
+        A hand-written tool node may call ``functions[call["name"]](**call["args"])``, which no callback reports. So
+        these calls are all that shows what a task is about to run.
+        """
+        asked, answers = _last_calls(graph.messages, last_response=None)
+        unanswered = [call["name"] for call in asked if call["id"] not in answers]
+        return [name for name in unanswered if self._is_undeclared(name, graph)]
+
+    def _check_plain_functions(self, graph: TrackedGraphRun, names: Iterable[str]) -> None:
+        """Stop the run before a task that may call these undeclared functions, if such a tool may not run."""
+        if graph is self.root and self._transaction.graph_tools.has_tool_node:
+            # Its tools are reported, and it lets the model correct a name that it has made up.
+            return
+        for name in names:
+            self._innermost_scope().check_undeclared(name)
+
+    def _record_plain_functions(self, graph: TrackedGraphRun, names: Iterable[str]) -> None:
+        """Record the undeclared functions among the model's calls that a node has made, or may have made."""
+        for name in names:
+            # A tool of the graph's ``ToolNode`` would have been reported, so a limit or a reviewer has answered for it.
+            if not self._transaction.graph_tools.is_own(name) and self._is_undeclared(name, graph):
+                self._innermost_scope().record_undeclared(name, has_run=True)
+
+    def _is_undeclared(self, name: str, graph: TrackedGraphRun) -> bool:
+        is_built_in = any(name == tool.name for tool in KeepOpenMiddleware.tools)
+        is_declared = self._transaction.graph_tools.is_declared(name, in_subgraph=graph is not self.root)
+        return not (is_built_in or is_declared)
+
+    def _innermost_scope(self) -> CallScope:
+        scope = current_scope()
+        return scope if isinstance(scope, CallScope) else self.countermand_scope
+
+    def _pause_for_approval(self, attempt: _TaskAttempt) -> None:
+        """Interrupt a task that ends although a call within it waits for the user's yes or no.
+
+        Say a tool runs a subagent on a thread of its own, or catches all its errors. The subagent's interrupt then
+        never reaches the chat, and the tool reports a failed subagent. So its task is interrupted here instead.
+        """
+        if attempt.task.pause is None or attempt.task.is_left_over or not attempt.graph.resumable:
+            return
+        interrupt = GraphInterrupt(attempt.task.pause)
+        attempt.graph.interrupted = True
+        self._record_pause(attempt, interrupt)
+        raise interrupt
+
+    def _record_pause(self, attempt: _TaskAttempt, interrupt: GraphInterrupt) -> None:
+        """Record that a task has to run again before the saga can commit."""
+        position = attempt.task.position
+        if caller := self._caller_of(attempt):
+            caller.children.set_paused(cast("ChildTaskId", position[-1].child))
+        if not is_breakpoint(interrupt):
+            self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
+        if _is_in_handler(attempt) or attempt.task.is_left_over or not attempt.graph.resumable:
+            return
+        path = attempt.agent_node.agent.path
+        self._call_log.unfinished.task_paused(position, path)
+        if is_breakpoint(interrupt):
+            for number in attempt.children.subgraphs:
+                self.at_breakpoints.append(SubgraphRun(position, number, path, namespace_of(attempt.id, number)))
+
+    def _record_failure(self, run_id: UUID) -> None:
+        """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
+        attempt = self._within.get(run_id)
+        if attempt is None or attempt.task.is_left_over:
+            # After a timeout, the failure of an attempt may be reported when the next one has begun.
+            return
+        if attempt.run_id == run_id:
+            attempt.task.has_failed = True
+            self._call_log.task_failed(attempt.task.position)
+            if caller := self._caller_of(attempt):
+                caller.children.set_failed(cast("ChildTaskId", attempt.task.position[-1].child))
+            return
+        # Only a part of the task has failed, so only the calls and subgraphs within that part are released.
+        for inner, release in attempt.task.on_failure:
+            if self._is_within(inner, run_id):
+                release()
+
+    def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
+        """Whether one LangChain run is another, or takes place within it."""
+        while inner is not None:
+            if inner == outer:
+                return True
+            inner = self._parents.get(inner)
+        return False
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Whether an exception is a real error, and not an interrupt or a jump to a parent graph."""
+    return error is not None and not isinstance(error, GraphBubbleUp) and not is_pause(error)
+
+
+def _is_in_handler(attempt: _TaskAttempt) -> bool:
+    """Whether a task is part of an error handler. That need not run again: its node may succeed on resume."""
+    return any(segment.path.startswith(HANDLER) for segment in attempt.task.position)
+
+
+def _last_calls(
+    messages: Sequence[object], last_response: AIMessage | None
+) -> tuple[Sequence[ToolCall], dict[str | None, ToolMessage]]:
+    """Return the calls of a model's last message, and the answers that some of them have by their ids."""
+    answers: dict[str | None, ToolMessage] = {}
+    for message in reversed(messages):
+        if isinstance(message, AIMessage):
+            return message.tool_calls, answers
+        if not isinstance(message, ToolMessage):
+            break
+        answers[message.tool_call_id] = message
+    # The graph keeps its messages under another key.
+    return (last_response.tool_calls if last_response else ()), {}
+
+
+def _only_call(inputs: object) -> str | None:
+    """Return the tool's name if a task's input is one tool call, as an agent sends it to its ``ToolNode``."""
+    match inputs:
+        case [{"type": "tool_call", "name": str(name)}] | {"tool_call": {"name": str(name)}}:
+            return name
+        case _:
+            return None

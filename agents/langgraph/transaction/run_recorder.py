@@ -1,0 +1,511 @@
+"""Records what a run of a graph got from its models and tools, so that ``replay record`` can make a bundle.
+
+A saga's history has only its steps. The rest is kept in the database of checkpoints, which encrypts, expires and erases
+it as it does a conversation. Secrets are masked first.
+
+A replay runs the graph again as a test, with the recorded responses in place of its models and tools.
+"""
+
+import json
+import logging
+import re
+import sys
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, fields
+from typing import Any, cast
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import BaseMessage, ToolMessage
+from langchain_core.outputs import LLMResult
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import ToolException
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
+from langgraph.errors import GraphBubbleUp
+from langgraph.graph import START
+from langgraph.types import Command
+from pydantic import BaseModel, Field, JsonValue
+from typing_extensions import override
+
+from countermand.agents.langgraph.internals import AnyGraph, names_interrupts
+from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
+from countermand.saga.model.errors import PartlyDone, ToolRefused
+from countermand.saga.model.masking import masked_for_file, masked_for_log
+from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.serialization import EXACT_VALUE, map_texts, well_formed
+from countermand.saga.model.types import EffectKind, FrozenModel, JsonObject, StepContext
+from countermand.saga.pipeline.http_and_network_errors import causes, got_no_response, status_of
+from countermand.tools.adapters.internals import code_of, is_async
+from countermand.tools.adapters.result_serialization import AnyResultSerializer, as_json
+from countermand.tools.adapters.saga_tool import DECLARED, ToolInvocation
+from countermand.tools.callbacks import hints_of
+from countermand.tools.results import result_type
+
+RECORDING = "recording/"
+"""Precedes a saga's id in the name of the thread that keeps its runs."""
+
+_RESPONSE_FIELDS = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
+"""The fields of a model's response that are recorded."""
+
+_FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
+"""The keys of a response's metadata that hold its finish reason, under each provider's name, and its format."""
+
+_DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(:[\d.]+)?")
+
+
+class RecordedError(FrozenModel):
+    """An exception, with what decides its meaning, so that a replay can judge it by a changed declaration.
+
+    Attributes:
+        status: The HTTP status that it carries.
+        cause: What a ``ToolException`` or ``PartlyDone`` wraps. Its text is left out: the wrapper may hide a secret.
+        unanswered: A timeout, a broken connection or a server error is behind it.
+    """
+
+    type: str
+    message: str
+    status: int | None = None
+    cause: "RecordedError | None" = None
+    unanswered: bool = False
+
+    @classmethod
+    def of(cls, error: BaseException, already_handled: BaseException | None = None) -> "RecordedError":
+        """Describe an exception. ``already_handled`` is the one that the caller was handling, which is no cause."""
+        # The error, and what it wraps, down to the first exception that is no mere wrapper.
+        chain: list[BaseException] = []
+        for link in causes(error, already_handled):
+            chain.append(link)
+            if not isinstance(link, ToolException | PartlyDone):
+                break
+
+        recorded = None
+        for link in reversed(chain):
+            recorded = cls(
+                type=f"{type(link).__module__}.{type(link).__qualname__}",
+                message=str(for_recording(str(link))) if link is error else "",
+                status=status_of(link),
+                cause=recorded,
+                unanswered=got_no_response(link, already_handled),
+            )
+        return cast("RecordedError", recorded)
+
+
+class RecordedToolCall(FrozenModel):
+    """What the code of a tool has returned or raised. An undeclared tool's result may be a ``message``.
+
+    ``inside`` names the tools within whose calls it was made.
+    """
+
+    tool: str
+    args: JsonValue
+    inside: tuple[str, ...] = ()
+    result: JsonObject | None = None
+    message: JsonObject | None = None
+    error: RecordedError | None = None
+
+
+class RecordedPromptMessage(FrozenModel):
+    """A message of a prompt that follows the model's previous response. ``call`` is the id of the call it answers."""
+
+    text: str
+    tool: str = ""
+    call: str = ""
+
+
+class RecordedModelCall(FrozenModel):
+    """The response of a chat model, or its error. ``instructions`` is a digest of the prompt's system messages."""
+
+    node: str
+    after: tuple[RecordedPromptMessage, ...]
+    answer: JsonObject | None = None
+    error: RecordedError | None = None
+    provider: str = ""
+    instructions: str = ""
+
+
+class RecordedRunInput(FrozenModel):
+    """What a run was given: ``state``, which includes that of its thread, or ``resume`` values."""
+
+    state: JsonValue = None
+    resume: tuple[JsonValue, ...] = ()
+    configurable: JsonObject = Field(default={})
+    context: JsonValue = None
+
+
+class RecordedRuns(BaseModel):
+    """One or more runs of a saga.
+
+    Attributes:
+        part_of_graph: The undeclared tools that steer the graph or call declared tools, and so can't be replaced.
+    """
+
+    inputs: list[RecordedRunInput] = Field(default=[])
+    model_calls: list[RecordedModelCall] = Field(default=[])
+    tool_calls: list[RecordedToolCall] = Field(default=[])
+    part_of_graph: list[str] = Field(default=[])
+
+
+class RunRecorder(BaseCallbackHandler):
+    """Sees models and undeclared tools through callbacks, and the code of declared tools through ``watch``."""
+
+    run_inline = True
+
+    def __init__(self) -> None:
+        self.recorded = RecordedRuns()
+        self._checkpoint = empty_checkpoint()
+        # The names of the graph's channels, until its first node has shown us their values.
+        self._channels: Iterable[str] = ()
+        # By their LangChain runs: the model calls and undeclared tools that are running, and the tools around each run.
+        self._models: dict[UUID, RecordedModelCall] = {}
+        self._undeclared: dict[UUID | None, RecordedToolCall] = {}
+        self._within: dict[UUID | None, tuple[str, ...]] = {}
+        # The latest attempt of each step, by the step's key.
+        self._attempts: dict[str, RecordedToolCall] = {}
+
+    def begin(self, graph: AnyGraph, given: object, config: RunnableConfig, context: object) -> None:
+        """Record the arguments of a run. ``given`` is its input."""
+        with _never_failing():
+            state = cast("Any", given).update if isinstance(given, Command) else given
+            run = {
+                "state": _as_state(state),
+                "resume": _resume_values_in(cast("object", given)),
+                "configurable": _settings_in(config),
+                "context": context,
+            }
+            self.recorded.inputs.append(RecordedRunInput.model_validate(for_recording(run)))
+
+            # Only the state with which the recording begins needs ``_complete_first_input``. A replay builds up the
+            # state of later runs by itself.
+            is_first_input = len(self.recorded.inputs) == 1 and isinstance(given, dict)
+            self._channels = graph.channels if is_first_input else ()
+
+    async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
+        """Store the recording as a checkpoint of the saga's own thread. A second save replaces the first."""
+        config: RunnableConfig = {"configurable": {"thread_id": f"{RECORDING}{saga_id}", "checkpoint_ns": ""}}
+        with _never_failing():
+            self._checkpoint["channel_values"] = {"run": self.recorded.model_dump_json()}
+            if store is not None:
+                await store.aput(config, self._checkpoint, {}, {})
+
+    def watch(self, invocation: ToolInvocation, position: TaskPosition) -> ToolInvocation:  # noqa: ARG002 - a replay needs it
+        """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
+        if invocation.tool.declaration.effect is not EffectKind.READ:
+            # A replay can't replace the tools around an effect by their results, or the effect would be missing.
+            self.recorded.part_of_graph += self._around(invocation)
+        values = {field.name: getattr(invocation, field.name) for field in fields(ToolInvocation)}
+        return _CallBeingRecorded(**values, recorder=self)
+
+    @contextmanager
+    def attempt(self, invocation: ToolInvocation, step: StepContext | None) -> Generator[list[object]]:
+        """Record one attempt of a declared tool.
+
+        The caller runs the tool's code and appends its result to the yielded list. In a replay, a subclass puts the
+        recorded result in the list first, and the caller then skips the code.
+        """
+        returned: list[object] = []
+        already_handled = sys.exception()
+        try:
+            yield returned
+        except Exception as error:
+            self._add_attempt(invocation, step, None, error, already_handled)
+            raise
+
+        result = returned[0]
+        if isinstance(result, Failed):
+            self._add_attempt(invocation, step, None, ToolRefused(result.reason))
+        elif not isinstance(result, Pending):  # A pending call gets its result later, and the saga's history has that.
+            self._add_attempt(invocation, step, result, None)
+
+    def _add_attempt(
+        self,
+        invocation: ToolInvocation,
+        step: StepContext | None,
+        result: object,
+        error: Exception | None,
+        already_handled: BaseException | None = None,
+    ) -> None:
+        """Record what the code of a declared tool has returned or raised."""
+        with _never_failing():
+            kept = None if error else _kept(results_of(invocation), result)
+            args = for_recording(invocation.chosen)
+            call = RecordedToolCall(tool=invocation.tool.name, args=args, inside=self._around(invocation), result=kept)
+            self._add(call, step, error, already_handled)
+
+    def _around(self, invocation: ToolInvocation) -> tuple[str, ...]:
+        """The names of the tools within whose calls this call is made, outermost first."""
+        parent_run = invocation.run_manager.parent_run_id if invocation.run_manager else None
+        return self._within.get(parent_run, ())
+
+    @override
+    def on_chain_start(
+        self,
+        serialized: object,
+        inputs: object,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        self._within[run_id] = self._within.get(parent_run_id, ())
+        node = (metadata or {}).get("langgraph_node", START)
+        # The graph itself and its ``START`` node get only the run's input. The first real node gets the whole state.
+        if self._channels and node != START:
+            self._complete_first_input(inputs)
+
+    def _complete_first_input(self, node_input: object) -> None:
+        """Add what the thread has kept from earlier runs to the recorded input, since a replay has no such thread.
+
+        The first node's input shows that state.
+        """
+        channels = self._channels
+        self._channels = ()
+        first = self.recorded.inputs[0]
+        state = for_recording(_as_state(node_input))
+        if isinstance(state, dict) and isinstance(first.state, dict):
+            of_thread = {name: value for name, value in state.items() if name in channels}
+            self.recorded.inputs[0] = first.model_copy(update={"state": first.state | of_thread})
+
+    @override
+    def on_chat_model_start(
+        self,
+        serialized: object,
+        messages: list[list[BaseMessage]],
+        *,
+        run_id: UUID,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        metadata = metadata or {}
+        self._models[run_id] = RecordedModelCall(
+            node=metadata.get("langgraph_node", ""),
+            after=new_messages(vars(message) for message in messages[0]),
+            provider=metadata.get("ls_provider", ""),
+            instructions=_digest_of_instructions(messages[0]),
+        )
+
+    @override
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if call := self._models.pop(run_id, None):
+            answer = for_recording(recorded_response(cast("Any", response.generations[0][0]).message))
+            self.recorded.model_calls.append(call.model_copy(update={"answer": answer}))
+
+    @override
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if call := self._models.pop(run_id, None):
+            self.recorded.model_calls.append(call.model_copy(update={"error": RecordedError.of(error)}))
+
+    @override
+    def on_tool_start(
+        self,
+        serialized: dict[str, Any],
+        input_str: str,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        inputs: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        name = serialized["name"]
+        inside = self._within.get(parent_run_id, ())
+        self._within[run_id] = (*inside, name)
+        # A declared tool is recorded by ``attempt``, which sees its code's own result, and not the saga's reply.
+        if DECLARED not in (metadata or {}):
+            args = for_recording(input_str if inputs is None else inputs)
+            self._undeclared[run_id] = RecordedToolCall(tool=name, args=args, inside=inside)
+
+    @override
+    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id not in self._undeclared:
+            return
+        call = self._undeclared.pop(run_id)
+        if isinstance(output, ToolMessage):
+            message = {"content": vars(output)["content"], "artifact": output.artifact, "status": output.status}
+            self._add(call.model_copy(update={"message": for_recording(message)}))
+        elif isinstance(output, Command):
+            # The tool steers the graph, so a replay has to run its code.
+            self.recorded.part_of_graph.append(call.tool)
+        else:
+            self._add(call.model_copy(update={"result": _kept(AnyResultSerializer(Any), output)}))
+
+    @override
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id in self._undeclared:
+            self._add(self._undeclared.pop(run_id), None, error)
+
+    def _add(
+        self,
+        call: RecordedToolCall,
+        step: StepContext | None = None,
+        error: BaseException | None = None,
+        already_handled: BaseException | None = None,
+    ) -> None:
+        """Record a call. Only the last attempt of a step is kept, since a replay need not wait for retries."""
+        if isinstance(error, GraphBubbleUp):
+            # An interrupt or a jump to a parent graph is no outcome of the call.
+            return
+        if error is not None:
+            call = call.model_copy(update={"error": RecordedError.of(error, already_handled)})
+
+        calls = self.recorded.tool_calls
+        # A plain read and an undeclared tool have no step, so each of their calls is kept.
+        if step:
+            if earlier := self._attempts.get(step.step_key):
+                calls.remove(earlier)
+            self._attempts[step.step_key] = call
+        calls.append(call)
+
+
+@dataclass(frozen=True)
+class _CallBeingRecorded(ToolInvocation):
+    """A call whose code runs within ``RunRecorder.attempt``."""
+
+    recorder: RunRecorder
+
+    @override
+    def run(self, step: StepContext | None) -> object:
+        with self.recorder.attempt(self, step) as returned:
+            if not returned:
+                returned.append(super().run(step))
+        return returned[0]
+
+    @override
+    async def arun(self, step: StepContext | None) -> object:
+        if not is_async(self.tool.wrapped):
+            # That runs ``run`` in a thread, which records the attempt.
+            return await super().arun(step)
+        with self.recorder.attempt(self, step) as returned:
+            if not returned:
+                returned.append(await super().arun(step))
+        return returned[0]
+
+
+def read_runs(store: "BaseCheckpointSaver[Any]", saga_id: str) -> RecordedRuns:
+    """Read all recorded runs of a saga, which may be those of several processes, as one recording. This blocks."""
+    newest_first = list(store.list({"configurable": {"thread_id": f"{RECORDING}{saga_id}"}}))
+    whole = RecordedRuns()
+    for saved in reversed(newest_first):
+        part = RecordedRuns.model_validate_json(saved.checkpoint["channel_values"]["run"])
+        whole.inputs += part.inputs
+        whole.model_calls += part.model_calls
+        whole.tool_calls += part.tool_calls
+        whole.part_of_graph += part.part_of_graph
+    return whole
+
+
+def for_recording(value: object) -> JsonValue:
+    """Any value as JSON, with its secrets masked."""
+    return masked_for_file(map_texts(as_json(value), well_formed))
+
+
+def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> tuple[RecordedPromptMessage, ...]:
+    """The messages of a prompt that follow the model's last response, except system messages.
+
+    Args:
+        prompt: The fields of each message.
+        masks: Whether to mask secrets in the texts.
+    """
+    new: list[RecordedPromptMessage] = []
+    for message in prompt:
+        is_response = message["type"].lower().startswith("ai")  # A streamed one has the type "AIMessageChunk".
+        if is_response:
+            new.clear()
+        elif message["type"] != "system":
+            new.append(_as_new_message(message, masks=masks))
+    return tuple(new)
+
+
+def _digest_of_instructions(prompt: Iterable[BaseMessage]) -> str:
+    """Digest a prompt's system messages, without the current date and time that many of them state."""
+    text = "\n".join(message.text for message in prompt if message.type == "system")
+    return fast_digest(_DATE_OR_TIME.sub("", text))[-12:]
+
+
+def _as_new_message(message: Mapping[str, Any], *, masks: bool) -> RecordedPromptMessage:
+    """Reduce a message to its text; and, if it answers a call, to that call's tool and id."""
+    content = for_recording(message["content"]) if masks else as_json(message["content"])
+    text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
+    call_id = message.get("tool_call_id")
+    if not call_id:
+        return RecordedPromptMessage(text=text, tool="", call="")
+    return RecordedPromptMessage(text=text, tool=message.get("name") or "", call=call_id)
+
+
+def recorded_response(response: BaseMessage) -> JsonObject:
+    """The fields of a model's response that a graph reads, including the finish reason from its metadata."""
+    kept = {name: value for name, value in vars(response).items() if name in _RESPONSE_FIELDS and value}
+    metadata: dict[str, Any] = vars(response)["response_metadata"]
+    finish = {name: metadata[name] for name in _FINISH if name in metadata}
+    if finish:
+        kept["response_metadata"] = finish
+    return cast("JsonObject", as_json(kept))
+
+
+def results_of(invocation: ToolInvocation) -> AnyResultSerializer:
+    """The codec that records all of what a tool returns. The saga's own may keep only a part, with ``record=``."""
+    annotation = hints_of(code_of(invocation.tool.wrapped)).get("return", Any)
+    return AnyResultSerializer(result_type(annotation))
+
+
+@contextmanager
+def _never_failing() -> Generator[None]:
+    """Log errors instead of raising them: a recording must not change how its run ends."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - see above
+        logging.getLogger("countermand").warning("a part of a run was not recorded: %s", masked_for_log(repr(error)))
+
+
+def _kept(results: AnyResultSerializer, value: object) -> JsonObject:
+    """A result as masked JSON, together with the exact form that restores its Python types, if that has no secret."""
+    whole: dict[str, Any] = results.record(value).model_dump(mode="json")
+    exact = whole.pop(EXACT_VALUE, None)
+    shown = cast("JsonObject", for_recording(whole))
+    if not exact:
+        return shown
+
+    # The exact form is encoded, so a secret in it can't be masked, and we drop that form instead. A result has a secret
+    # if masking has changed it, or if it has a class like ``SecretStr``, which hides its value only in the JSON.
+    _encoding, _data, *class_names = exact
+    has_secret = shown != whole or any("Secret" in name for name in class_names)
+    return shown if has_secret else shown | {EXACT_VALUE: exact}
+
+
+def _resume_values_in(given: object) -> list[object]:
+    """The resume values in a run's input. Their interrupt ids are dropped, since a replay has others."""
+    resume = cast("Any", given).resume if isinstance(given, Command) else None
+    if resume is None:
+        return []
+    if names_interrupts(cast("object", given)):
+        return list(resume.values())
+    return [resume]
+
+
+def _settings_in(config: RunnableConfig) -> dict[str, object]:
+    """The application's plain values in a run's ``configurable``, without those that only fit this very run."""
+    of_this_run = ("__", "checkpoint_", "idempotency_key")
+    return {
+        name: value
+        for name, value in config.get("configurable", {}).items()
+        if isinstance(value, str | int | float) and not name.startswith(of_this_run)
+    }
+
+
+def _as_state(state: object) -> object:
+    """A state with its messages as plain dicts, which LangGraph accepts as input. Any other state is left as it is."""
+    values = cast("dict[str, Any]", state) if isinstance(state, dict) else getattr(state, "__dict__", None)
+    messages = None if values is None else values.get("messages")
+    if values is None or not isinstance(messages, list):
+        return cast("object", state)
+    return values | {"messages": [_as_plain_message(message) for message in cast("list[object]", messages)]}
+
+
+def _as_plain_message(message: object) -> object:
+    """A message as a dict, without its metadata and its empty fields. It needs its content even if that is empty."""
+    if not isinstance(message, BaseMessage):
+        return message
+    plain = {name: value for name, value in vars(message).items() if value and "metadata" not in name}
+    return plain | {"content": vars(message)["content"]}

@@ -1,0 +1,538 @@
+"""``Transaction``: one saga, as the process that drives it sees it.
+
+A run of a wrapped graph, or a ``transaction()`` block, has one ``Transaction``. Graphs and blocks within it share that
+object. Many runs only read, so nothing is sent to Temporal before it is needed::
+
+    Transaction(...)     chooses the saga's id                        Temporal knows nothing yet
+    prepare(book)        fixes the principal and the policy
+    book("hotel")        the first effect (``calls/step_call.py``)    the saga's workflow starts
+    finish(...)          commits, rolls back or pauses (``commit.py``)
+
+The coroutines run on the engine's loop.
+"""
+
+import asyncio
+import logging
+import uuid
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import NoReturn, Protocol, TypeVar
+
+from langgraph.config import get_stream_writer
+from langgraph.runtime import get_runtime
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError
+
+from countermand.agents.langgraph.approvals import TextApprovalPrompt
+from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, ResidualEffects, claim
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.graph_tools import GraphTools
+from countermand.agents.langgraph.options import TransactionOptions
+from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionBuffer
+from countermand.agents.langgraph.transaction.engine import TransactionEngine
+from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
+from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
+from countermand.saga.client.loop_bridge import EngineWork, WaitingCaller
+from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.idempotency.requests import IdempotentRequest
+from countermand.saga.model.errors import (
+    CountermandError,
+    NoTransaction,
+    SagaRolledBack,
+    TemporalUnreachable,
+    ToolDeclarationError,
+)
+from countermand.saga.model.ids import RUN
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
+from countermand.saga.model.toolset import has_lifespan, runs_on_worker
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.pipeline.spans import traceparent_of, tracer
+from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
+from countermand.saga.workflows.messages import ApplicationSagaInput, PauseRequest
+from countermand.tools import name_index
+from countermand.tools.adapters.saga_tool import SagaToolDefinition
+
+T = TypeVar("T")
+ErrorT = TypeVar("ErrorT", bound=Exception)
+
+logger = logging.getLogger("countermand")
+
+_FIRST_POLL = 0.2
+_LONGEST_POLL = 1.0
+"""Seconds between two queries of a saga whose progress a stream shows."""
+
+
+@dataclass(frozen=True)
+class TransactionRunning:
+    """The state of a transaction whose run or block continues.
+
+    Attributes:
+        failure: The error that keeps the saga from committing. It is stored here because a graph may swallow it.
+    """
+
+    failure: BaseException | None = None
+
+
+@dataclass(frozen=True)
+class TransactionFinished:
+    """The state of a transaction whose run or block has ended.
+
+    Attributes:
+        failure: The error that has kept the saga from committing, if one has.
+        report: The saga's report, whose state is ``open`` if the saga waits; None if the run had no step.
+        notice: What was undone or kept, in words; empty if the saga has committed.
+        is_only_incomplete: Whether the run has returned, and the saga was ``kept`` because the run's work is
+            incomplete.
+        paused: Whether the saga waits to be resumed.
+        open_until: Until when the saga waits for its thread's next message, if it does.
+    """
+
+    failure: BaseException | None
+    report: SagaReport | None = None
+    notice: str = ""
+    is_only_incomplete: bool = False
+    paused: bool = False
+    open_until: datetime | None = None
+
+    def note_on(self, error: ErrorT) -> ErrorT:
+        """Add a note of what was undone to an error, and return that error."""
+        saga_id = self.report.id if self.report else None
+        error.add_note(f"Saga {saga_id}: {self.notice}")
+        return error
+
+
+@dataclass
+class ServedRunState:
+    """A run of a served graph, which a worker makes for a turn. The turn's saga exists already, and outlives the run.
+
+    Attributes:
+        name: The name of the turn's runs in the positions of their calls.
+        continues: Whether the run starts from a checkpoint of an earlier run of its turn.
+        is_lost: Whether the saga has given this run up, or will. The run must then leave the saga to the next run.
+        undeclared: By the path of their task, the undeclared tools that a later run would call again.
+        waits_for_model: Whether another run follows if this one fails because its model is unavailable.
+        model_outages: The transient errors of the run's model calls. The graph may have handled them.
+        failed_by_outage: Whether one of these has ended the run, which leaves its saga to the next run.
+        flush_checkpoints: Stores the checkpoints that the run has only buffered so far. This call blocks.
+    """
+
+    name: str
+    continues: bool = False
+    is_lost: bool = False
+    undeclared: dict[str, str] = field(default_factory=dict[str, str])
+    waits_for_model: bool = False
+    model_outages: list[BaseException] = field(default_factory=list[BaseException])
+    failed_by_outage: bool = False
+    flush_checkpoints: Callable[[], None] = field(default=lambda: None)
+
+    def abandon(self) -> None:
+        """Leave the saga to the next run."""
+        self.is_lost = True
+
+
+TransactionFactory = Callable[[TransactionOptions], "Transaction"]
+"""Begins a transaction of an application."""
+
+
+class TransactionObserver(Protocol):
+    """A LangGraph thread on which a transaction has run, and which learns how that transaction ends."""
+
+    async def mark(self, caller: WaitingCaller) -> None:
+        """Record in the thread that it has a saga, so that its later runs ask Temporal about that saga."""
+
+    async def learn(self, finished: TransactionFinished, caller: WaitingCaller) -> None:
+        """Bring the thread's messages up to date with the transaction's end."""
+
+
+class Transaction:
+    """The client's side of one saga. Its workflow starts on demand, usually with the first effect.
+
+    Attributes:
+        state: ``TransactionRunning``, and ``TransactionFinished`` once the run or block has ended.
+        span: The span of the run or block in its trace.
+        saga_client: The saga's client. A run that continues an earlier saga replaces it.
+        call_log: The calls that were made, so that a repeat of a call gets its result.
+        graph_tools: The tools of the graph that is running.
+        reads: What the run has read, as far as the policy needs to know.
+        decisions: The model calls and local refusals that the next request reports to the saga.
+        active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
+        thread_id: The thread of the first run that has one.
+        threads: The threads on which the transaction has run.
+        earlier: What the thread has spent and read in its earlier sagas.
+        residual_effects: The effects that those sagas have failed to undo, and which must not be made again.
+        inherited_spending: If the run was resumed after the pivot of another saga, that saga's calls and expenses.
+        text_approvals: With ``approvals="text"``, the approval for which each graph run waits, by the run's name.
+        key: The request's idempotency key, if it has one.
+        original_outcome: If that key was used before, the outcome of the first request. This transaction then makes no
+            call.
+        answer: What a later request with the same key will get.
+        served: Set if a worker makes the run for a turn.
+        recorder: Set if the run is recorded or replayed.
+        shown_undos: The numbers of the steps whose undos a ``custom`` stream has shown; None without such a stream.
+        model_calls: How many model calls ``TurnMiddleware`` has counted since the user's last message.
+        save_reads: While a graph with a thread runs, the function that stores what the policy has learned from reads.
+    """
+
+    def __init__(
+        self, engine: TransactionEngine, options: TransactionOptions, *, lease: timedelta, resume_within: timedelta
+    ) -> None:
+        self.engine = engine
+        self.options = options
+        self._lease = lease
+        self._resume_within = resume_within
+
+        self.state: TransactionRunning | TransactionFinished = TransactionRunning()
+        self.span = tracer.start_span("run")
+        self.saga_client = self.saga(f"{RUN}{uuid.uuid4().hex}")
+        self.call_log = CallLog()
+        self.graph_tools = GraphTools(engine.activities.registry)
+        self.reads = ReadTracker(self.graph_tools)
+        self.decisions = AuditDecisionBuffer(engine)
+        self.active_runs: set[object] = set()
+
+        self.thread_id = ""
+        self.threads: dict[object, TransactionObserver] = {}
+        self.earlier = SessionPolicyState()
+        self.residual_effects = ResidualEffects()
+        self.inherited_spending = InheritedSpending()
+        self.text_approvals: dict[str, TextApprovalPrompt] = {}
+
+        self.key: str | None = None
+        self.original_outcome: OriginalRequestOutcome | None = None
+        self.answer: JsonObject = {}
+
+        self.served: ServedRunState | None = None
+        self.recorder: RunRecorder | None = None
+        self.shown_undos: set[int] | None = None
+        self.model_calls = 0
+        self.save_reads: EngineWork[None] | None = None
+
+        self._shown_recoveries: set[PendingStep] = set()
+        # The tools that were prepared for a step.
+        self._tools: dict[str, SagaToolDefinition] = {}
+        # None until the ``principal`` option was applied. ``saga_client.start`` has a default principal even before
+        # that.
+        self._principal: Principal | None = None
+        engine.transactions.add(self)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run or block has ended."""
+        return isinstance(self.state, TransactionFinished)
+
+    def fail(self, error: BaseException | None) -> None:
+        """Keep the transaction from committing. Only the first error counts, and none after the run has ended."""
+        if isinstance(self.state, TransactionRunning) and self.state.failure is None:
+            self.state = TransactionRunning(error)
+
+    def finish(self, state: TransactionFinished) -> TransactionFinished:
+        """Take no further tool calls, and return ``state``. Call this again once the saga's outcome is known."""
+        self.state = state
+        return state
+
+    def switch_to(self, saga: SagaClient) -> None:
+        """Use a saga that the run's thread or turn names, in place of one with a random id."""
+        self.saga_client = saga
+
+    def inherit(self, earlier: SessionPolicyState) -> None:
+        """Count what an earlier saga of the thread has spent and read."""
+        self.earlier = self.earlier.merged(earlier)
+
+    def stop(self, error: Exception) -> NoReturn:
+        """Raise an error that keeps the transaction from committing, even if the graph or the block handles it."""
+        self.fail(error)
+        raise error
+
+    def show(self, event: JsonObject) -> None:
+        """Write an event to the ``custom`` stream of the running graph, if ``progress`` was asked for."""
+        if self.options.progress:
+            with suppress(RuntimeError, KeyError):  # Plain code has no stream.
+                get_stream_writer()(event)
+
+    async def mark_threads(self, caller: WaitingCaller) -> None:
+        """Record in the transaction's threads that they have a saga. Call this before any request that may start it.
+
+        A run on a thread without that marker does not ask Temporal about earlier sagas, and so would miss this one.
+        """
+        for thread in [*self.threads.values()]:
+            await thread.mark(caller)
+
+    def next_deadline(self) -> datetime | None:
+        """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
+        keep_open = self.options.keep_open
+        if keep_open is None or self.options.dry_run:
+            return None
+        if self.call_log.requested_outcome.is_requested:
+            return None
+        effects = self.call_log.effects()
+        if not effects:
+            return None
+        if any(effect.is_pivot for effect in effects):
+            # Staying open has no use after the pivot: neither silence nor a later failure could undo the saga.
+            return None
+        return datetime.now(UTC) + keep_open
+
+    def saga(self, saga_id: str) -> SagaClient:
+        """A client for a saga of the same application."""
+        return SagaClient(self.engine, saga_id, ApplicationSagaInput(lease=self._lease))
+
+    async def claim(self, request: IdempotentRequest, caller: WaitingCaller) -> None:
+        """Start the saga of a request with an idempotency key. If the key was used before, wait for that outcome.
+
+        In the second case ``original_outcome`` is set, and the run gets the recorded results in place of making its
+        calls.
+
+        Raises:
+            IdempotencyError: The key was used for another request.
+            SagaRolledBack: The first request has left something in effect, or was revoked.
+        """
+        if self.options.dry_run:
+            raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
+        if self.options.keep_open:
+            raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
+
+        start = ApplicationSagaInput(
+            lease=self._lease,
+            policy=self.options.policy or Policy(),
+            principal=request.principal,
+            thread=self.thread_id,
+            rollback=self.options.rollback,
+            traceparent=traceparent_of(self.span),
+        )
+        try:
+            self.saga_client, self.original_outcome = await claim(self.engine, request, start, caller)
+        except RPCError as error:
+            message = f"request {request.key!r} was not run, as Temporal does not answer ({error})"
+            raise TemporalUnreachable(message) from error
+
+        self.key = request.key
+        self._principal = request.principal
+        # If the run was cancelled while we waited, nothing would end the saga. So we let its lease run out.
+        is_first_request = self.original_outcome is None
+        if is_first_request and not self.is_finished:
+            await self.saga_client.hold()
+
+    @property
+    def fixed_options(self) -> Collection[str]:
+        """The options that a nested graph or block can no longer supply."""
+        # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
+        # first model call that asks for a budget. Its principal is compared at each step.
+        may_have_started = self._tools or self.key or self.options.budgets
+        return ("policy",) if may_have_started else ()
+
+    def check_open(self) -> None:
+        """Raise an error if the saga takes no further steps, because it was rolled back or its run has failed."""
+        ended = self.saga_client.ended
+        failure = self.state.failure
+        if ended is not None and ended.report.state is not SagaState.COMMITTED:
+            raise SagaRolledBack(ended.report) from failure
+        if isinstance(failure, Exception):
+            raise failure
+
+    def prepare(self, definition: SagaToolDefinition) -> None:
+        """Check the set-up before a step, so that a mistake in it shows before the effect and not at the undo.
+
+        This also fixes the saga's principal and policy. Raises ``CountermandError``.
+        """
+        tool = definition.tool
+        policy = self.options.policy or Policy()
+        if self.is_finished:
+            # The call comes from background work that has outlived its run or block.
+            raise NoTransaction(tool.name)
+        self._check_name_collision(definition)
+
+        # A toolset's lifespan opens the connections that its tools use. Our workers enter it only for the toolsets
+        # that the application was given.
+        if has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
+            raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
+        if definition.declared.interrupts_first and (runs_on_worker(tool) or tool.outbox):
+            raise ToolDeclarationError(
+                f"tool {tool.name!r} runs on a worker, where it can't interrupt a graph: remove interrupts_first=, and "
+                "ask in a node or with approval='always'"
+            )
+
+        # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
+        # If the saga has started before its first step, a thread has found it already. That does not follow with
+        # budgets, where the first model call starts it.
+        is_continued = self.saga_client.started and not self.options.budgets
+        can_be_found_again = self.threads or self.served or is_continued
+        stays_open = self.options.keep_open and not self.options.dry_run
+        if stays_open and not can_be_found_again:
+            raise CountermandError(
+                "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
+            )
+
+        # A rule with a misspelled name would leave its tool unguarded. ``name_index`` knows all tools of this process.
+        if unknown := policy.ruled_tools - name_index.names():
+            raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
+
+        principal = self.apply_options()
+        # The tool's undo or another of its callbacks has a ``principal`` parameter, and would get no real user.
+        if definition.needs_principal and principal == ANONYMOUS:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
+            )
+        self.engine.activities.registry.record_call(tool)
+
+    def is_shared(self, tool_name: str) -> bool:
+        """Whether every process of this release has a tool, unlike one that a node declares while it runs."""
+        return self.graph_tools.is_own(tool_name) or self.engine.activities.registry.is_shared(tool_name)
+
+    def _check_name_collision(self, definition: SagaToolDefinition) -> None:
+        """Raise ``ToolDeclarationError`` if the saga has used another tool of the same name, and could confuse the two.
+
+        A saga finds an undo or a probe by its tool's name, so two tools may share a name only if they share those
+        functions, as the file tools of two folders do. A queued call is itself found by name, and could run the wrong
+        tool.
+        """
+        tool = definition.tool
+        first = self._tools.setdefault(tool.name, definition)
+        if first.tool is tool:
+            return
+        is_called_by_name = tool.outbox or first.tool.outbox
+        if is_called_by_name or not definition.has_functions_of(first):
+            raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
+
+    def apply_options(self) -> Principal:
+        """Fix the principal and policy with which the saga starts, and return the principal.
+
+        Call this within a graph's task. The ``principal`` option may be a function of LangGraph's runtime, which is
+        known only there.
+        """
+        source = self.options.principal
+        if callable(source):
+            return self.act_for(source(get_runtime()))
+        # Without the option, a saga that was taken over keeps its principal, and a new one is anonymous.
+        return self.act_for(source or self.saga_client.start.principal)
+
+    def act_for(self, principal: Principal) -> Principal:
+        """Set the input with which the saga will start; or, once it has started, check that it has this principal."""
+        if self.call_log.finishes:
+            # This saga completes the run of one that has stopped after its pivot, and must have the same principal.
+            # ``continue_for`` has put that principal into ``start``, so we compare before ``start`` is replaced.
+            self.check_principal(principal)
+        if not self.saga_client.started:
+            self.saga_client.start = ApplicationSagaInput(
+                lease=self._lease,
+                policy=self.options.policy or Policy(),
+                principal=principal,
+                thread=self.thread_id,
+                earlier=self.earlier,
+                carried=self.inherited_spending,
+                rollback=self.options.rollback,
+                dry_run=self.options.dry_run,
+                traceparent=traceparent_of(self.span),
+            )
+        self.check_principal(principal)
+        self._principal = principal
+        return principal
+
+    def continue_for(self, principal: Principal) -> None:
+        """Adopt the principal of a saga that is taken over. The transaction fails if it was given another one."""
+        self.saga_client.start = self.saga_client.start.model_copy(update={"principal": principal})
+        if isinstance(self.options.principal, Principal):
+            # Checked now, because the run may commit without another call, which would check it.
+            with suppress(CountermandError):
+                self.check_principal(self.options.principal)
+
+    def check_principal(self, principal: Principal) -> None:
+        """Fail the transaction, and raise ``CountermandError``, if the saga runs for someone else."""
+        if principal == self.saga_client.start.principal:
+            return
+        problem = f"saga {self.saga_client.id} belongs to another principal than {principal}"
+        if self.served is not None:
+            problem += (
+                ": a served graph acts for the conversation's user, so give its context a field user_id, and wrap "
+                "the graph with principal=lambda run: Principal(user=run.context.user_id)"
+            )
+        self.stop(CountermandError(problem))
+
+    @property
+    def needs_saga(self) -> bool:
+        """Whether the saga's workflow has to be started before a pause, although no call has reached it.
+
+        The saga keeps the client state for the run that resumes this one. That run must learn of refused calls, of
+        untrusted reads, and of the model calls that have chosen its next effect.
+        """
+        if self.saga_client.started or self.saga_client.ended:
+            return False
+        return not self.call_log.is_empty or self.reads.read_untrusted or self.decisions.announce_step
+
+    async def begin(self, find_principal: Callable[[], Awaitable[Principal]], caller: WaitingCaller) -> None:
+        """Start the saga without a step. ``find_principal`` is used if no task has applied the options yet."""
+        if self._principal is None:
+            self.act_for(await find_principal())
+        await self.mark_threads(caller)
+        # Runs that resume the same checkpoint share one saga, so another run may have started it.
+        with suppress(WorkflowAlreadyStartedError):
+            await self.saga_client.begin()
+        await self.saga_client.hold()
+
+    async def save(self, *, pause: bool = False) -> None:
+        """Send the call log to the saga, if there is one. With ``pause``, the saga then waits to be resumed."""
+        if self.saga_client.started:
+            await self._send_client_state(self._resume_within if pause else None)
+
+    async def pause_for_message(self) -> None:
+        """Send the call log to the saga, which then waits up to ``keep_open`` for its thread's next message."""
+        await self._send_client_state(self.options.keep_open, for_message=True)
+
+    async def _send_client_state(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
+        """Send all that a resuming run has to know.
+
+        With a ``deadline``, the saga pauses for that long. Without one, it stores the client state, and we keep the
+        lease.
+        """
+        async with self.decisions.sending() as decisions:
+            with self.call_log.sending() as state_delta:
+                seen = self.reads.state()
+                pause = PauseRequest(
+                    notes=state_delta, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions
+                )
+                await self.saga_client.pause(pause)
+
+    async def showing_progress(
+        self, request: Awaitable[T], caller: WaitingCaller, *, is_delayed: Callable[[], bool]
+    ) -> T:
+        """Wait for a request to the saga, and meanwhile show its recoveries and undos in the run's stream.
+
+        The reply comes only when these are over, so we poll the saga while it may be busy with them.
+        """
+
+        async def poll() -> None:
+            pause = _FIRST_POLL
+            while self.shown_undos is not None:
+                await asyncio.sleep(pause)
+                if not is_delayed():
+                    continue
+                with suppress(CountermandError):  # In an outage, the request itself raises.
+                    report = await self.saga_client.status()
+                    self._show_recoveries(report, caller)
+                    self.show_undos(report, caller)
+                    pause = _FIRST_POLL if report.state is SagaState.COMPENSATING else min(2 * pause, _LONGEST_POLL)
+
+        polling = asyncio.create_task(poll())
+        try:
+            return await request
+        finally:
+            polling.cancel()
+
+    def _show_recoveries(self, report: SagaReport, caller: WaitingCaller) -> None:
+        """Send an event to the run's stream for each call that has begun to wait for a fault to pass."""
+        for pending in report.pending:
+            if pending.is_recovery and pending not in self._shown_recoveries:
+                self._shown_recoveries.add(pending)
+                caller.send({"countermand": "pending", "saga": report.id, "pending": pending.model_dump(mode="json")})
+
+    def show_undos(self, report: SagaReport, caller: WaitingCaller) -> None:
+        """Send an event to the run's stream for each finished undo that it has not shown yet, in the undos' order."""
+        shown = self.shown_undos
+        if shown is None:
+            return
+        for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
+            if step.was_undone and step.no not in shown:
+                shown.add(step.no)
+                caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})

@@ -1,0 +1,520 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""``wrap``: a graph of the same class, each of whose runs is a saga.
+
+Every way to run a graph leads through ``stream`` or ``astream``. So a subclass overrides these two, which are the sync
+and the async edge of a ``WrappedGraphRun``, and nothing of LangGraph itself is changed.
+
+Each wrapped graph and each ``transaction()`` block adds a ``CallScope``, through which tools find their transaction.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from types import CoroutineType, FunctionType, NoneType
+from typing import Any, TypeVar, cast
+
+from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
+from langgraph.cache.base import BaseCache, FullKey, Namespace
+from langgraph.graph import StateGraph
+from langgraph.pregel import Pregel
+from langgraph.types import Command, GraphOutput
+from typing_extensions import override
+
+from countermand.agents.langgraph.calls.scope import CallScope, task_ids
+from countermand.agents.langgraph.internals import (
+    CACHE,
+    AnyGraph,
+    as_output,
+    check_supported,
+    configured,
+    is_result,
+    with_inherited,
+)
+from countermand.agents.langgraph.options import TransactionOptions, nest
+from countermand.agents.langgraph.run import WrappedGraphRun
+from countermand.agents.langgraph.stream_chunks import StreamChunkFormat
+from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
+from countermand.agents.langgraph.threads.thread import WRITER, GraphThread
+from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
+from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
+from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
+from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller
+from countermand.saga.client.run_throttle import RunThrottle
+from countermand.saga.model.errors import CountermandError, SagaFailed, SagaRolledBack
+from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
+from countermand.saga.model.types import JsonObject
+from countermand.tools.adapters.saga_tool import SCOPE, TransactionScope, current_scope
+
+GraphT = TypeVar("GraphT", bound=AnyGraph)
+
+_REPEAT = "countermand_repeat"
+"""The name of the node from which a stream has the result of a repeated request."""
+
+_MISTAKES = (StateGraph, Runnable, FunctionType, CoroutineType, NoneType)
+"""What people pass to ``wrap`` by mistake."""
+
+_Pairs = Mapping[FullKey, tuple[object, int | None]]
+
+
+@dataclass(frozen=True)
+class WrapArguments:
+    """The arguments of ``wrap``.
+
+    Attributes:
+        application: The ``Countermand`` that has wrapped the graph. None if it was wrapped only to be served.
+        begin: Begins a transaction of that application.
+        throttle: Returns the throttle that delays new async runs while the process is overloaded. None for served runs,
+            whose sagas already exist.
+        always_raises: Whether a rollback raises despite ``on_rollback``, for a caller that would not see a notice.
+    """
+
+    application: object
+    begin: Callable[[TransactionOptions], Transaction]
+    options: TransactionOptions
+    throttle: Callable[[], RunThrottle] | None = None
+    always_raises: bool = False
+
+
+class RunResult(dict[str, Any]):
+    """The state that ``invoke`` returns. The report is an attribute, so the dict equals that of the plain graph."""
+
+    report: SagaReport | None
+
+
+def wrap(graph: GraphT, wrapping: WrapArguments) -> GraphT:
+    """Return a copy of the graph whose runs are sagas. ``Countermand.wrap`` describes the options."""
+    # A mock with a ``spec`` passes ``isinstance``.
+    kind = cast("type[object]", type(graph))
+    if not issubclass(kind, Pregel):
+        if issubclass(kind, _MISTAKES):
+            raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {kind.__name__}: call compile()")
+        # This is a test's mock of a graph. A declared tool that it calls raises ``NoTransaction``.
+        return graph
+    if wrapping_of(graph):
+        raise ValueError(f"the graph {graph.name!r} is already wrapped: wrap the original")
+    if wrapping.options.on_rollback == "return" and "messages" not in graph.output_channels:
+        raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
+    check_supported()
+    for inner in nested_options(graph):
+        nest(inner, [wrapping.options], in_graph=True)
+    # On the class, the wrapping survives LangGraph's copies of the graph.
+    subclass = type(
+        type(graph).__name__,
+        (_SagaGraphMixin, type(graph)),
+        {"_wrapping": wrapping, "countermand_results": RunResultSerializer(graph)},
+    )
+    wrapped: Any = object.__new__(subclass)
+    vars(wrapped).update(vars(graph))
+    return wrapped
+
+
+def wrapping_of(graph: object) -> WrapArguments | None:
+    """Return the arguments with which a graph was wrapped, or None if it is not wrapped."""
+    return graph._wrapping if isinstance(graph, _SagaGraphMixin) else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+def nested_options(graph: AnyGraph) -> Iterator[TransactionOptions]:
+    """Yield the options of the wrapped graphs that are nodes of a graph, at any depth.
+
+    A graph that a node's function or a tool invokes is only seen when it starts.
+    """
+    for node in graph.nodes.values():
+        if wrapping := wrapping_of(node.bound):
+            yield wrapping.options
+        if isinstance(node.bound, Pregel):
+            yield from nested_options(node.bound)
+
+
+class _SagaGraphMixin:
+    """The mixin that makes a graph's runs sagas. ``invoke`` is overridden only to attach the report to the result.
+
+    LangGraph passes unknown options on to ``stream``, where ``_SagaStream`` takes ``_ended`` and ``_wrapping`` out
+    again. ``_ended`` is a list to which the stream adds the saga's outcome. ``_wrapping`` replaces the graph's for one
+    run.
+    """
+
+    _wrapping: WrapArguments
+    countermand_results: RunResultSerializer
+
+    def invoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002 - LangGraph's name
+        ended: list[TransactionFinished] = []
+        return _with_report(cast("Any", super()).invoke(input, config, _ended=ended, **options), ended)
+
+    async def ainvoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002
+        ended: list[TransactionFinished] = []
+        return _with_report(await cast("Any", super()).ainvoke(input, config, _ended=ended, **options), ended)
+
+    def stream(self, input: object, config: RunnableConfig | None = None, **options: object) -> Iterator[object]:  # noqa: A002
+        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config or {}, options)
+        return stream.chunks(cast("Any", super()).stream)
+
+    def astream(self, input: object, config: RunnableConfig | None = None, **options: object) -> AsyncGenerator[object]:  # noqa: A002
+        stream = _SagaStream(cast("AnyGraph", self), self._wrapping, input, config or {}, options)
+        return stream.achunks(cast("Any", super()).astream)
+
+    def astream_events(self, *given: object, **options: object) -> object:
+        # Before v3, the reader takes the result from the event ``on_chain_end``, which precedes a rollback. Only an
+        # error can correct that result. The events of v3 are made of the chunks of ``astream``, which have the notice.
+        if options.get("version") != "v3":
+            options["_wrapping"] = replace(self._wrapping, always_raises=True)
+        return cast("Any", super()).astream_events(*given, **options)
+
+
+class _SagaStream:
+    """One call of ``stream`` or ``astream``: LangGraph's chunks, and the saga's own in the same format."""
+
+    def __init__(
+        self, graph: AnyGraph, wrapping: WrapArguments, given: object, config: RunnableConfig, options: dict[str, Any]
+    ) -> None:
+        self._is_streamed = "_ended" not in options
+        self._ended: list[TransactionFinished] = options.pop("_ended", [])
+        self._wrapping: WrapArguments = options.pop("_wrapping", wrapping)
+        self._graph = graph
+        self._input = given
+        self._config = config
+        self._options = options
+        self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
+        self._chunks = StreamChunkFormat(graph, options)
+        # A stream that a block has opened belongs to that block, even if it is read after the block's end.
+        self._opened_in = _open(current_scope(config))
+
+    def chunks(self, original: Callable[..., Generator[object]]) -> Generator[object]:
+        """Run the graph as a saga, and yield the chunks of ``stream``."""
+        run = self._begin()
+        if run is None:
+            # This graph is within another, whose run begins and ends the saga.
+            yield from original(self._input, self._config, **self._options)
+            return
+
+        submit = run.transaction.engine.submit
+        error = None
+        try:
+            if run.must_begin:
+                beginning = SyncCaller(submit, run.begin)
+                yield from self._progress_of(beginning)
+                beginning.outcome.result()
+            config = self._with_scope(run.config, run.scope)
+            source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
+            with closing(source) as chunks:
+                for chunk in chunks:
+                    if run.must_save:
+                        SyncCaller(submit, run.save).wait()
+                    with run.yielding_chunk():
+                        self._chunks.observe(chunk)
+                        yield chunk
+        except Exception as raised:  # noqa: BLE001 - raised again after the rollback
+            error = raised
+        except BaseException as stop:
+            # The reader has left the stream, or the run was cancelled. No further chunk may be yielded.
+            # A stream that was left may be closed only after the application, whose engine then takes no more work.
+            if run.transaction.engine.running:
+                SyncCaller(submit, partial(run.end, stop)).wait()
+            raise
+
+        ending = SyncCaller(submit, partial(run.end, error))
+        yield from self._progress_of(ending)
+        yield from self._conclude(run, ending.outcome.result(), error)
+
+    async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
+        """Run the graph as a saga, and yield the chunks of ``astream``. The steps are those of ``chunks``."""
+        await self._wait_to_start()
+        run = self._begin()
+        if run is None:
+            async with aclosing(original(self._input, self._config, **self._options)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+            return
+
+        submit = run.transaction.engine.submit
+        error = None
+        try:
+            if run.must_begin:
+                beginning = AsyncCaller(submit, run.begin)
+                async with aclosing(self._aprogress_of(beginning)) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
+                beginning.outcome.result()
+            config = self._with_scope(run.config, run.scope)
+            source = self._arepeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
+            async with aclosing(source) as chunks:
+                async for chunk in chunks:
+                    if run.must_save:
+                        await AsyncCaller(submit, run.save).wait()
+                    with run.yielding_chunk():
+                        self._chunks.observe(chunk)
+                        yield chunk
+        except Exception as raised:  # noqa: BLE001 - raised again after the rollback
+            error = raised
+        except BaseException as stop:
+            if run.transaction.engine.running:
+                await AsyncCaller(submit, partial(run.end, stop)).wait_for_cleanup()
+            raise
+
+        ending = AsyncCaller(submit, partial(run.end, error))
+        try:
+            async with aclosing(self._aprogress_of(ending)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        except asyncio.CancelledError:
+            # The saga ends in any case. The caller may close its checkpointer or its loop as soon as this returns.
+            with suppress(CountermandError):
+                await ending.wait_for_cleanup()
+            raise
+        for chunk in self._conclude(run, ending.outcome.result(), error):
+            yield chunk
+
+    # The beginning of a run.
+
+    def _outer_scope(self) -> CallScope | None:
+        """The scope of the open block or wrapped graph around this stream, if there is one."""
+        return self._opened_in or _open(current_scope(self._config))
+
+    async def _wait_to_start(self) -> None:
+        """Wait while the process is overloaded, unless the run may belong to an open saga: those go first."""
+        wrapping = self._wrapping
+        is_nested = self._outer_scope() or task_ids(self._config)
+        may_continue_saga = self._input is None or isinstance(self._input, Command) or wrapping.options.keep_open
+        if wrapping.throttle and not (is_nested or may_continue_saga):
+            await wrapping.throttle().enter()
+
+    def _begin(self) -> WrappedGraphRun | None:
+        """Create the run, or return None for a graph within another graph.
+
+        Such a graph joins the saga of the outer one. If that is not wrapped, no declared tool can run.
+        """
+        outer = self._outer_scope()
+        self._config = with_inherited(self._graph, self._config)
+        options = self._wrapping.options
+        if configured(self._graph, self._config, "dry_run"):
+            options = replace(options, dry_run=True)
+
+        is_within_graph = bool(task_ids(self._config))
+        if is_within_graph:
+            if outer is not None:
+                options = replace(options, idempotency_key=self._own_idempotency_key(outer))
+                self._config = self._with_scope(self._config, outer.nested(options, in_graph=True))
+            return None
+
+        # Within a block, the run uses the block's transaction. Otherwise it begins one, and will end it.
+        owns = outer is None
+        if outer is None:
+            outer = CallScope(self._wrapping.begin(options), options)
+            if options.progress and "custom" in self._chunks.modes:
+                # With a set in place of None, the transaction reports each undo to the stream as it happens.
+                outer.transaction.shown_undos = set()
+        # A served dry run may write checkpoints: it has a thread of its own, which no conversation continues.
+        is_served = owns and outer.transaction.served
+        if outer.transaction.options.dry_run and not is_served:
+            self._make_thread_read_only()
+
+        results = cast("_SagaGraphMixin", self._graph).countermand_results
+        context = self._options.get("context")
+        start = RunArguments(
+            self._graph, self._input, self._config, context, self._output_keys, results, self._is_streamed
+        )
+        return WrappedGraphRun(outer, options, start, owns=owns)
+
+    def _own_idempotency_key(self, outer: CallScope) -> str | None:
+        """The key in the config of a nested run, unless it has only inherited that of the outer run."""
+        key = configured(self._graph, self._config, "idempotency_key")
+        inherited = ensure_config().get("configurable", {}).get("idempotency_key")
+        return None if key in (None, inherited, outer.transaction.key) else str(key)
+
+    def _make_thread_read_only(self) -> None:
+        """Keep a dry run's made-up results out of its thread."""
+        thread = GraphThread.of(self._graph, self._config)
+        if thread is not None:
+            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
+
+    def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
+        """Add the scope in which the graph's tools find their transaction, and a cache that holds no effects."""
+        settings = config.get("configurable") or {}
+        # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
+        cache = settings.get(CACHE) or self._graph.cache
+        added = {SCOPE: scope, CACHE: EffectFreeNodeCache(cache, scope.transaction) if cache else cache}
+        metadata = {**(config.get("metadata") or {})}
+        if scope.may_continue:
+            # A ``rollback`` option says that refusals undo nothing. ``TaskTracker`` reads that from a task's metadata.
+            metadata[MAY_CONTINUE] = True
+        return config | {"configurable": settings | added, "metadata": metadata}
+
+    # A request that is repeated.
+
+    def _repeated(self, first: FinalRunOutput) -> Generator[object]:
+        """Yield the chunks that give a repeated request the result of its first delivery."""
+        output = self._stand_in(first.state).invoke(self._input, self._config)
+        yield from self._chunks_of_repeat(output, first)
+
+    async def _arepeated(self, first: FinalRunOutput) -> AsyncGenerator[object]:
+        output = await self._stand_in(first.state).ainvoke(self._input, self._config)
+        for chunk in self._chunks_of_repeat(output, first):
+            yield chunk
+
+    def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:
+        """Build a runnable that returns the state in the graph's place, so that ``astream_events`` sees a run."""
+        keys = self._output_keys
+        output = state.get(keys) if isinstance(keys, str) else {key: state[key] for key in keys if key in state}
+        return RunnableLambda[object, object](lambda _: output, name=self._graph.name)
+
+    def _chunks_of_repeat(self, output: object, first: FinalRunOutput) -> Iterator[object]:
+        chunks = self._chunks
+        if messages := first.state.get("messages"):
+            yield from chunks.of("messages", (messages[-1], {"langgraph_node": _REPEAT}))
+        yield from chunks.of("updates", {"__interrupt__": first.interrupts} if first.interrupts else {_REPEAT: output})
+        # In version 2, LangGraph converts its output to the class of the graph's output schema.
+        is_typed = chunks.is_v2 and self._output_keys == self._graph.output_channels
+        yield from chunks.of("values", as_output(self._graph, output) if is_typed else output, first.interrupts)
+
+    # The end of a run.
+
+    def _conclude(
+        self, run: WrappedGraphRun, finished: TransactionFinished | None, error: Exception | None
+    ) -> Iterator[object]:
+        """Raise the error with which the run ends, or yield the chunks that report its rollback.
+
+        Args:
+            run: The run that has ended.
+            finished: How its transaction has ended; None if a block around the run decides that.
+            error: What the graph has raised.
+        """
+        if finished is None:
+            if error is not None:
+                raise error
+            return
+
+        self._ended.append(finished)
+        report = finished.report
+        if error is not None and finished.paused and report is not None:
+            error.add_note(f"Saga {report.id} is still open, and waits for its run to be resumed.")
+        # Only a saga that has ended without a commit has a notice.
+        if report is not None and finished.notice:
+            yield from self._conclude_without_commit(run, finished, report, error)
+        elif failure := error or finished.failure:
+            raise failure
+
+    def _conclude_without_commit(
+        self, run: WrappedGraphRun, finished: TransactionFinished, report: SagaReport, error: Exception | None
+    ) -> Iterator[object]:
+        """Tell the caller that the saga has not committed: by its own error, by ``SagaRolledBack``, or by a notice."""
+        own_error = None if isinstance(error, SagaRolledBack | SagaFailed) else error
+        # The graph's own error is raised only if all is undone, or kept as the ``rollback`` option says. A caller may
+        # try again after such an error, so effects that remain against its expectation raise ``SagaRolledBack``.
+        if own_error is not None and report.state in {SagaState.COMPENSATED, SagaState.KEPT}:
+            raise finished.note_on(own_error)
+        if error is None and (undid_nothing(report) or finished.is_only_incomplete):
+            # The run had no effect, or its effects were kept despite a gap in its work. So its answer is still true.
+            return
+
+        # A graph that has raised has no output.
+        state: Any = self._chunks.last_values if run.tracker.output is None else run.tracker.output
+        messages = state.get("messages") if isinstance(state, dict) else None
+        added = []
+        if isinstance(messages, list):
+            added = notice_messages(messages, report, finished.notice)
+            state = {**state, "messages": [*messages, *added]}
+
+        # A state that is returned without the notice would look like a success.
+        lacks_notice = state is not None and not added
+        wants_error = self._wrapping.always_raises or self._wrapping.options.on_rollback == "raise"
+        if own_error or wants_error or lacks_notice:
+            rolled_back = SagaRolledBack(report)
+            rolled_back.state = state
+            # If ``error`` is one of ours, this one replaces it, and takes over its cause.
+            cause = own_error or finished.failure or (error.__cause__ if error else None)
+            raise finished.note_on(rolled_back) from cause
+
+        # Without a state, the notice is all that the caller gets.
+        added = added or notice_messages([], report, finished.notice)
+        yield from self._chunks.of_notice(added[-1])
+        yield from self._chunks.of("updates", {WRITER: {"messages": added}})
+        yield from self._chunks.of("values", state or {"messages": added})
+
+    def _progress_of(self, caller: SyncCaller[Any]) -> Iterator[object]:
+        """Wait for work on the engine's loop, and yield its events as chunks."""
+        with closing(caller.events()) as events:
+            for event in events:
+                yield from self._progress(event)
+
+    async def _aprogress_of(self, caller: AsyncCaller[Any]) -> AsyncGenerator[object]:
+        async with aclosing(caller.events()) as events:
+            async for event in events:
+                for chunk in self._progress(event):
+                    yield chunk
+
+    def _progress(self, event: JsonObject) -> list[object]:
+        return self._chunks.of("custom", event) if self._wrapping.options.progress else []
+
+
+def _open(scope: TransactionScope | None) -> CallScope | None:
+    """Return a scope if its transaction still takes calls. A background job may have inherited one that has ended."""
+    return scope if isinstance(scope, CallScope) and not scope.transaction.is_finished else None
+
+
+def _with_report(result: object, ended: list[TransactionFinished]) -> object:
+    """Attach the saga's report to what ``invoke`` returns, if that is a plain dict and the run had its own saga."""
+    if isinstance(result, GraphOutput):
+        return replace(result, value=_with_report(result.value, ended))
+    if not ended or type(result) is not dict:
+        return result
+    state = RunResult(result)
+    state.report = ended[0].report
+    return state
+
+
+class EffectFreeNodeCache(BaseCache[object]):
+    """A graph's cache during one run, which stores nothing for a node that has made a step.
+
+    A cache hit would give a run a booking that was undone, or that belongs to another run. Nor does it store
+    anything after an untrusted read: the run with the hit would not know that a third party wrote the value.
+
+    It has no hits while a task waits to be resumed. That task may have had effects, and has to go on by itself.
+    """
+
+    def __init__(self, cache: BaseCache[object], transaction: Transaction) -> None:
+        super().__init__(serde=cache.serde)
+        self._cache = cache
+        self._call_log = transaction.call_log
+        self._reads = transaction.reads
+
+    @override
+    def get(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
+        return {} if self._call_log.unfinished.waiting else self._cache.get(keys)
+
+    @override
+    async def aget(self, keys: Sequence[FullKey]) -> dict[FullKey, object]:
+        return {} if self._call_log.unfinished.waiting else await self._cache.aget(keys)
+
+    @override
+    def set(self, pairs: _Pairs) -> None:
+        self._cache.set(self._without_steps(pairs))
+
+    @override
+    async def aset(self, pairs: _Pairs) -> None:
+        await self._cache.aset(self._without_steps(pairs))
+
+    @override
+    def clear(self, namespaces: Sequence[Namespace] | None = None) -> None:
+        self._cache.clear(namespaces)
+
+    @override
+    async def aclear(self, namespaces: Sequence[Namespace] | None = None) -> None:
+        await self._cache.aclear(namespaces)
+
+    def _without_steps(self, pairs: _Pairs) -> _Pairs:
+        if self._reads.is_tainted:
+            return {}
+        # A key begins with its namespace, and a value with the task's writes, which may be a pause or a failure.
+        return {key: value for key, value in pairs.items() if is_result(value[0]) and not self._made_steps(key[0])}
+
+    def _made_steps(self, namespace: Namespace) -> bool:
+        """Whether the node whose result belongs in a namespace of the cache has made a call in this run."""
+        paths = [segment.path for record in self._call_log.records for segment in record.position]
+        match namespace:
+            case (_, _, node):
+                return any(path.startswith(f"{node}[") for path in paths)
+            case _:
+                # The functional API does not name its task here, so any call of the run may be that task's.
+                return bool(paths)

@@ -1,0 +1,90 @@
+"""The parts of a graph whose nodes are agents that hand one conversation over to each other.
+
+A handoff is a tool that ends its agent's run, and an edge that then goes to the agent which the tool has named. A
+handoff that can't end the run, because its message has other calls, returns an error
+(``agents/langgraph/tracking/handoff_guard.py``).
+
+Example::
+
+    front = create_agent(model, [handoff("back", ["book_flight"])], name="front")
+    back = create_agent(model, [book_flight], name="back")
+
+    graph = StateGraph(SharedState)
+    for agent in (front, back):
+        graph.add_node(agent)
+        graph.add_conditional_edges(agent.name, next_agent)
+    graph.add_edge(START, "front")
+    desk = sagas.wrap(graph.compile())
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, TypedDict, cast
+
+from langchain_core.messages import AnyMessage, BaseMessage, ToolMessage
+from langchain_core.tools import BaseTool, tool
+from langgraph.graph import END, add_messages
+
+from countermand.agents.langgraph.graph_tools import HANDOFF_DESTINATION
+from countermand.agents.messages import NoticeKind, is_notice
+
+HANDOFF_TOOLS = "countermand_handoff_tools"
+"""The entry of a handoff's metadata with the names of the other agent's tools."""
+
+_TRANSFER = "transfer_to_"
+
+
+def _add_or_replace(earlier: Any, update: Any) -> list[AnyMessage]:  # noqa: ANN401 - as for add_messages
+    # An agent that has summarized returns its whole list, which begins with the summary. That list has no removals, so
+    # ``add_messages`` would keep the messages that the summary covers.
+    match update:
+        case [BaseMessage() as first, *_] if is_notice(first, NoticeKind.SUMMARY):
+            return [*update]
+        case _:
+            return cast("list[AnyMessage]", add_messages(earlier, update))
+
+
+class SharedState(TypedDict):
+    """LangGraph's ``MessagesState`` for a graph of agents: a summary that one of them makes shortens it for all.
+
+    Attributes:
+        messages: The conversation.
+    """
+
+    messages: Annotated[list[AnyMessage], _add_or_replace]
+
+
+def handoff(agent: str, tools: Sequence[str]) -> BaseTool:
+    """Return the tool ``transfer_to_<agent>``, with which a model hands the conversation over.
+
+    Args:
+        agent: The name of the other agent's node.
+        tools: The names of its tools, by which a model chooses between its colleagues.
+    """
+    listed = ", ".join(tools) or "none"
+    description = (
+        f"Hand the conversation over to {agent}, who has these tools: {listed}. The transaction continues. "
+        "Call no other tool in the same message."
+    )
+
+    @tool(f"{_TRANSFER}{agent}", description=description, return_direct=True)
+    def transfer() -> dict[str, str]:
+        # The next agent reads this result. With only its name in it, a small model waits for that agent to act.
+        return {"agent": agent, "next": f"You are {agent} now. Continue the task with your own tools."}
+
+    transfer.metadata = {HANDOFF_DESTINATION: agent, HANDOFF_TOOLS: list(tools)}
+    return transfer
+
+
+def next_agent(state: Mapping[str, Any]) -> str:
+    """The conditional edge after an agent: to the agent that it has handed over to, or else to the end.
+
+    Args:
+        state: The graph's state, which has ``messages``.
+    """
+    for message in reversed(state["messages"]):
+        if not isinstance(message, ToolMessage):
+            break
+        name = message.name or ""
+        if name.startswith(_TRANSFER) and message.status == "success":
+            return name.removeprefix(_TRANSFER)
+    return END

@@ -1,1 +1,0 @@
-"""Batches: reading the file, the workflow that runs its lines, its client, and the report."""

@@ -1,0 +1,4 @@
+"""``countermand batch``.
+
+May import what ``countermand/cli/commands`` may, and its siblings without a cycle.
+"""

@@ -1,0 +1,693 @@
+"""``countermand batch``: run a batch file, one saga per line."""
+
+import asyncio
+import re
+import shlex
+import sys
+import threading
+from collections import Counter
+from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Literal
+
+from cyclopts import App, Parameter
+from rich.text import Text
+from temporalio.client import Client
+
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.amendments import STANDARD_INPUT, DuplicateLines, default_batch_id, find_duplicates
+from countermand.agents.batch.batch_file import (
+    BatchInvalid,
+    InvalidBatchLine,
+    LineTemplates,
+    ParsedBatchFile,
+    read_batch,
+)
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.report import read_failures, read_line, read_report
+from countermand.agents.batch.snapshot import BatchNotFound, BatchSnapshot, read_snapshot, read_start_state
+from countermand.agents.batch.state import (
+    MAX_CONCURRENCY,
+    BatchSettings,
+    BatchStatus,
+    EndedAttempt,
+    FailureThreshold,
+    outcomes_to_retry,
+    status_of,
+)
+from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.served_graph import ServedGraph
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.report import (
+    MAX_REASONS,
+    BatchProgressDisplay,
+    as_csv,
+    as_html,
+    failure_lines,
+    next_steps,
+    resume_command,
+    status_line,
+)
+from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
+from countermand.cli.options.graphs import (
+    GraphChoice,
+    SelectedGraph,
+    TeamChoice,
+    default_graph,
+    load_selected_graph,
+    parse_assignments,
+)
+from countermand.cli.options.sagas import checked_id, local_user, reading_client, temporal_client
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    OPEN,
+    USAGE,
+    CommandError,
+    exit_code_of,
+    in_json,
+    one_line,
+    print_json,
+    stderr,
+    stdout,
+    worst,
+)
+from countermand.cli.terminal.interruption import exit_requested, read_input
+from countermand.runtime.client import options_of
+from countermand.saga.history.temporal_queries import bounded_gather
+from countermand.saga.model.exception_formatting import counted
+from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.policy import in_major_units
+from countermand.saga.model.types import JsonObject, Principal
+
+batch_commands = App(name="batch")
+
+_SAMPLED_LINES = 5
+"""How many running lines are examined to find out whether a batch lacks a worker."""
+
+_SLOW_AFTER = 3.0
+"""Seconds after which work is announced where no spinner can be shown."""
+
+_CHECK_WORKER_EVERY = 2.0
+"""Seconds between two checks that a worker takes a batch's tasks."""
+
+BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'batch run'.")]
+Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options that ``run`` and ``resume`` share."""
+
+    limit: Annotated[int | None, Parameter(help="Run only this many lines, show their results, and pause.")] = None
+    concurrency: Annotated[
+        int | None, Parameter(help=f"Lines at a time, 1 to {MAX_CONCURRENCY}. Default: 32; for resume, as before.")
+    ] = None
+    stop_after_failures: Annotated[
+        str | None,
+        Parameter(help="Pause after this many failed lines: N, or P% of all. Default: if they keep failing alike."),
+    ] = None
+    retry_failed: Annotated[bool, Parameter(help="Also run lines again that were rolled back or had no effect.")] = (
+        False
+    )
+    retry_revoked: Annotated[bool, Parameter(help="Also run lines again that were revoked.")] = False
+
+    @property
+    def retry(self) -> set[TurnOutcome]:
+        """The outcomes of the lines that run again."""
+        return outcomes_to_retry(failed=self.retry_failed, revoked=self.retry_revoked)
+
+    def as_settings(self) -> dict[str, object]:
+        """The fields of ``BatchSettings`` that were given. Raises ``CommandError`` for an invalid value."""
+        if self.concurrency is not None and not 1 <= self.concurrency <= MAX_CONCURRENCY:
+            raise CommandError(f"--concurrency {self.concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
+        if self.limit is not None and self.limit < 1:
+            raise CommandError(f"--limit {self.limit}: use 1 or more", USAGE)
+        stop_after = _stop_after(self.stop_after_failures)
+        settings = {"limit": self.limit, "concurrency": self.concurrency, "stop_after": stop_after}
+        return {name: value for name, value in settings.items() if value is not None}
+
+
+@Parameter(name="*", group="Each line")
+@dataclass(frozen=True, kw_only=True)
+class LineOptions:
+    """The options that make a line's request, its user and its configuration of its fields."""
+
+    prompt: Annotated[
+        str | None, Parameter(help="Make each request of a line's fields, as in 'Refund order {order_id}'.")
+    ] = None
+    user: Annotated[str | None, Parameter(help="Run each line for its own user, as in '{customer}'.")] = None
+    configurable: Annotated[
+        tuple[str, ...],
+        Parameter(help="Set a key of the config's 'configurable', as in 'passenger_id={customer}'.", negative=""),
+    ] = ()
+    context: Annotated[
+        tuple[str, ...], Parameter(help="Set a field of the graph's context, as in 'region={region}'.", negative="")
+    ] = ()
+
+    def as_templates(self) -> LineTemplates:
+        """The templates of all but the prompt. Raises ``CommandError`` for a value without its key."""
+        return LineTemplates(
+            user=self.user,
+            configurable=parse_assignments("--configurable", self.configurable),
+            context=parse_assignments("--context", self.context),
+        )
+
+
+@batch_commands.command
+async def run(
+    file: Annotated[str, Parameter(help="JSONL or CSV file; - for standard input.", allow_leading_hyphen=True)],
+    /,
+    *,
+    batch: Annotated[
+        str | None, Parameter(help="The batch's id. Default: derived from the file's name and content.")
+    ] = None,
+    options: RunOptions = RunOptions(),
+    each_line: LineOptions = LineOptions(),
+    encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
+    again: Annotated[bool, Parameter(help="Run lines again that another batch has already executed.")] = False,
+    strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
+    dry_run: Annotated[
+        bool, Parameter(help="Only plan a sample, with the real model and simulated effects, and estimate the cost.")
+    ] = False,
+    model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
+    team: TeamChoice = None,
+    graph: GraphChoice = None,
+    json_output: Json = False,
+) -> int:
+    """Run a batch file, or resume it. No line takes effect twice. Ctrl-C pauses the batch.
+
+    Example: countermand batch run orders.jsonl --graph app:agent --limit 5
+    """
+    given_settings = options.as_settings()
+    templates = each_line.as_templates()
+    # Serving a graph also continues its stalled batches, with real effects. A dry run must not do that.
+    selected = load_selected_graph(graph, team, private=dry_run)
+    chosen = selected.choose_model(model)
+
+    with _showing_progress(f"checking {file}"):
+        read = _read(file, selected, encoding, each_line.prompt, templates)
+    _report_invalid(file, read.bad, as_json=json_output)
+    if read.bad and (strict or not read.lines):
+        raise _nothing_done(file, read.bad)
+
+    if dry_run:
+        selected.start()
+        code = await plan_sample(selected, chosen, read.lines, as_json=json_output)
+        return _counting_invalid_lines(code, read)
+
+    name = checked_id("--batch", batch or default_batch_id(file, read.lines))
+    batches.check_batch_id(name)
+    owner = Principal(user=local_user())
+    queue = batches.queue_of_batches(selected.task_queue)
+
+    async with temporal_client(selected.settings, selected.tools) as client:
+        if not again:
+            # An edited or renamed file gets another batch id by default, so its other lines would take effect again.
+            with _showing_progress("looking for lines that other batches have executed"):
+                duplicates = await find_duplicates(client, name, read.lines, tenant=owner.tenant)
+            _confirm_duplicates(file, duplicates, as_json=json_output)
+
+        settings = BatchSettings(
+            model=chosen,
+            graph=selected.graph,
+            graph_option=_graph_option(graph, team),
+            principal=owner,
+            options=options_of(selected.settings),
+        ).model_copy(update=given_settings)
+        watch = _BatchWatcher(client, name, as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings):
+            try:
+                with _showing_progress(f"storing {len(read.lines):,} lines"):
+                    await batches.start(client, name, read.lines, settings, task_queue=queue, retry=options.retry)
+            except batches.LinesAlreadyExecuted as error:
+                # A corrected file has changed lines that may already have had their effects.
+                _report_invalid(file, error.refused, as_json=json_output)
+                raise _nothing_done(file, error.refused) from error
+            except batches.BatchConflict as error:
+                raise CommandError(f"{file}: {error}", USAGE) from error
+            code = await watch.serve_and_show(selected)
+
+    if read.bad and not json_output:
+        stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
+    return _counting_invalid_lines(code, read)
+
+
+def _counting_invalid_lines(code: int, batch: ParsedBatchFile) -> int:
+    """Return the exit code of a batch's sagas, or that for invalid input if the file has bad lines and it is worse."""
+    return worst([code, USAGE]) if batch.bad else code
+
+
+def _graph_option(graph: str | None, team: str | None) -> str:
+    """The option by which the user has named the agents, for the commands that are suggested."""
+    if graph:
+        return f"--graph {shlex.quote(graph)}"
+    return f"--team {shlex.quote(team)}" if team else ""
+
+
+@batch_commands.command
+async def resume(
+    batch: BatchId,
+    /,
+    *,
+    options: RunOptions = RunOptions(),
+    team: TeamChoice = None,
+    graph: GraphChoice = None,
+    json_output: Json = False,
+) -> int:
+    """Resume a batch and watch it. Ctrl-C pauses it.
+
+    Example: countermand batch resume orders-1a2b3c4d --retry-failed --concurrency 8
+    """
+    changes = options.as_settings()
+    selected = _named_graph(graph, team)
+    async with _client_for(selected) as client:
+        settings = await _settings_of(client, batch, selected)
+        watch = _BatchWatcher(client, batch, as_json=json_output, shows_answers=bool(options.limit))
+        async with watch.pausing_if_interrupted(settings):
+            await batches.resume(client, batch, retry=options.retry, changes=changes)
+            return await watch.serve_and_show(selected)
+
+
+def _named_graph(graph: str | None, team: str | None) -> SelectedGraph | None:
+    """The user's own graph or team, which this process has to serve. Workers serve the graph of a toolset."""
+    return load_selected_graph(graph, team) if graph or team or default_graph() else None
+
+
+def _client_for(selected: SelectedGraph | None) -> AbstractAsyncContextManager[Client]:
+    return temporal_client(selected.settings, selected.tools) if selected else temporal_client()
+
+
+async def _settings_of(client: Client, batch: str, selected: SelectedGraph | None) -> BatchSettings:
+    """Return a batch's settings. Raises ``CommandError`` if the command names a different graph."""
+    start = await read_start_state(client, batch)
+    if start is None:
+        raise BatchNotFound(batch)
+    needed = start.settings.graph
+    # The graph of a toolset has no task queue of its own, and needs no check: every worker serves it.
+    if (
+        selected
+        and needed.task_queue
+        and (needed.task_queue, needed.name) != (selected.task_queue, selected.graph.name)
+    ):
+        raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
+    return start.settings
+
+
+@batch_commands.command
+async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
+    """Show a batch's progress. This needs no worker.
+
+    Example: countermand batch status orders-1a2b3c4d
+    """
+    async with reading_client() as (client, _):
+        now = await _print_status(client, batch, as_json=json_output)
+    return _exit_code(now.states, unfinished=now.lines - now.ended)
+
+
+@batch_commands.command
+async def pause(batch: BatchId, /, *, json_output: Json = False) -> int:
+    """Start no further lines; running ones finish. This needs no worker.
+
+    Example: countermand batch pause orders-1a2b3c4d
+    """
+    async with reading_client() as (client, _):
+        await batches.pause(client, batch)
+        await _print_status(client, batch, as_json=json_output)
+    return COMMITTED
+
+
+@batch_commands.command
+async def cancel(
+    batch: BatchId,
+    /,
+    *,
+    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "cancelled by an operator",
+    team: TeamChoice = None,
+    graph: GraphChoice = None,
+    json_output: Json = False,
+) -> int:
+    """Start no further lines, undo the running ones, and wait until they are undone.
+
+    Example: countermand batch cancel orders-1a2b3c4d --graph app:agent
+    """
+    selected = _named_graph(graph, team)
+    async with _client_for(selected) as client:
+        needed = (await _settings_of(client, batch, selected)).graph
+        sagas = await batches.cancel(client, batch, reason)
+        if sagas and selected and needed.task_queue:
+            selected.start()
+        is_left_to_others = selected is None and needed.task_queue is not None
+        while not await batches.wait_for_lines(client, sagas, seconds=_CHECK_WORKER_EVERY):
+            if is_left_to_others and await batches.lacks_worker(client, sagas):
+                raise _no_worker(f"{counted(len(sagas), 'line')} of batch {batch} will be undone", needed)
+        return await _BatchWatcher(client, batch, as_json=json_output).show()
+
+
+def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
+    return CommandError(
+        f"no worker serves {graph.name}. {what_waits} when one does: repeat this with --graph or --team", OPEN
+    )
+
+
+@batch_commands.command
+async def report(
+    batch: BatchId,
+    /,
+    *,
+    form: Annotated[Literal["json", "csv", "html"], Parameter(name="--format", help="The report's format.")] = "json",
+    output: Annotated[Path | None, Parameter(help="The file to write. Default: standard output.")] = None,
+) -> int:
+    """Write a batch's report.
+
+    Example: countermand batch report orders-1a2b3c4d --format html --output orders.html
+    """
+    async with reading_client() as (client, _):
+        batch_report = await read_report(client, batch)
+
+    match form:
+        case "json":
+            written = in_json(batch_report.model_dump_json(indent=2)) + "\n"
+        case "csv":
+            written = as_csv(batch_report)
+        case "html":
+            written = as_html(batch_report)
+
+    if output is None:
+        sys.stdout.write(written)
+    else:
+        output.write_text(written, "utf-8")
+    return _exit_code(batch_report.states, unfinished=batch_report.waiting)
+
+
+def _exit_code(outcomes: Iterable[TurnOutcome], *, unfinished: int) -> int:
+    """The exit code of a batch's worst line."""
+    return worst([*map(exit_code_of, outcomes), OPEN if unfinished else COMMITTED])
+
+
+@dataclass(frozen=True)
+class _BatchWatcher:
+    """Shows a batch until it ends or pauses.
+
+    Attributes:
+        shows_answers: Whether the result of each line is printed, as for a canary.
+    """
+
+    client: Client
+    batch: str
+    as_json: bool
+    shows_answers: bool = False
+
+    @asynccontextmanager
+    async def pausing_if_interrupted(self, settings: BatchSettings) -> AsyncGenerator[None]:
+        """Pause the batch at Ctrl-C. Another signal, as from a deployment, only ends this process."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            resume = resume_command(self.batch, settings)
+            graph = settings.graph
+            if not exit_requested():
+                await batches.pause(self.client, self.batch, "by Ctrl-C")
+                note = f"batch {self.batch} is paused, and starts no more lines. To continue: {resume}"
+            elif graph.task_queue:
+                # The graph is the user's own, and this process may be the only one that serves it.
+                note = f"batch {self.batch} continues only while its graph {graph.name} is served: {resume}"
+            else:
+                note = f"batch {self.batch} continues in the background: see 'countermand batch status {self.batch}'"
+            stderr().print(note, soft_wrap=True)
+            raise
+
+    async def serve_and_show(self, selected: SelectedGraph | None) -> int:
+        """Serve the batch's graph if the command has one, and ``show`` the batch.
+
+        The graph is served only now that the command's input is accepted, because a worker continues whatever it finds.
+        """
+        if selected is None:
+            await self._require_worker()
+            return await self.show()
+        try:
+            selected.start()
+        except Exception:
+            await batches.pause(self.client, self.batch, "its graph could not be served")
+            raise
+        return await self.show()
+
+    async def _require_worker(self) -> None:
+        """Raise ``CommandError`` if the batch runs the user's own graph, and no worker takes its first task."""
+        graph = (await _settings_of(self.client, self.batch, None)).graph
+        if graph.task_queue and not await batches.has_worker(self.client, self.batch):
+            raise _no_worker(f"Batch {self.batch} continues", graph)
+
+    async def show(self) -> int:
+        """Show the progress, the main reasons for failures, and what to do next. Returns the worst line's exit code."""
+        batch = await read_snapshot(self.client, self.batch)
+        if not self.as_json:
+            for note in _rollbacks_in(batch):
+                stderr().print(note, style="yellow", soft_wrap=True)
+        # JSON has each attempt once. A canary shows only those that its own workflow has made.
+        began = None if self.as_json else await read_start_state(self.client, self.batch)
+        shown = {(each.place, each.attempt) for each in (began.ended if began else ())}
+        with BatchProgressDisplay(stderr(), self.batch, quiet=self.as_json) as progress:
+            async with aclosing(batches.watch(self.client, self.batch)) as updates:
+                async for now, ended in updates:
+                    progress.show(now)
+                    if self.as_json or self.shows_answers:
+                        new = [each for each in ended if (each.place, each.attempt) not in shown]
+                        shown.update((each.place, each.attempt) for each in new)
+                        await self._print_lines(batch, new)
+
+        batch = await read_snapshot(self.client, self.batch)
+        now = status_of(batch.state)
+        failures = await read_failures(self.client, batch)
+        if not self.as_json:
+            for line in failure_lines(failures):
+                stderr().print(line, style="yellow", soft_wrap=True)
+            for step in next_steps(now, batch.state.settings):
+                stderr().print(step, soft_wrap=True)
+        elif failures:
+            print_json({"failures": [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]})
+        return _exit_code(now.states, unfinished=now.lines - now.ended)
+
+    async def _print_lines(self, batch: BatchSnapshot, ended: Sequence[EndedAttempt]) -> None:
+        """Print the result of each attempt."""
+        if any(attempt.place >= len(batch.lines) for attempt in ended):
+            # Another operator has added lines.
+            batch = await read_snapshot(self.client, self.batch)
+        reports = await bounded_gather(
+            lambda each: read_line(self.client, batch.saga_of(each), batch.lines[each.place], each.state), ended
+        )
+        for line in reports:
+            if self.as_json:
+                print_json(line.model_dump(mode="json"))
+            else:
+                stdout().print(one_line(f"{line.saga.id}: {line.ending}: {line.text}"), soft_wrap=True)
+
+
+async def _print_status(client: Client, batch_id: str, *, as_json: bool) -> BatchStatus:
+    batch = await read_snapshot(client, batch_id)
+    now = status_of(batch.state)
+    failures = await read_failures(client, batch)
+    needs_worker = await _needs_worker(client, batch)
+    if as_json:
+        main_failures = [failure.model_dump(mode="json") for failure in failures[:MAX_REASONS]]
+        more: JsonObject = {"cancelling": len(batch.cancelling), "needs_worker": needs_worker}
+        print_json({**now.model_dump(mode="json"), **more, "failures": [*main_failures]})
+        return now
+
+    settings = batch.state.settings
+    lines = [status_line(now), *failure_lines(failures), *_rollbacks_in(batch)]
+    if needs_worker:
+        lines.append(f"No worker serves {settings.graph.name}, so nothing continues.")
+    if needs_worker and not now.paused:
+        lines.append(f"To continue: {resume_command(batch_id, settings)}")
+    stdout().print(*lines, *next_steps(now, settings), sep="\n", soft_wrap=True)
+    return now
+
+
+async def _needs_worker(client: Client, batch: BatchSnapshot) -> bool:
+    """Whether a batch has work that no worker takes. A few of its workflows are enough to show that."""
+    working = [saga for saga in batch.state.running.values() if saga not in batch.state.waits]
+    sample = [*batch.cancelling, *working][:_SAMPLED_LINES]
+    return await batches.lacks_worker(client, [batch.run.id, *sample] if batch.is_active else sample)
+
+
+def _rollbacks_in(batch: BatchSnapshot) -> list[str]:
+    """Say how many running lines will be undone, if any."""
+    if not batch.cancelling:
+        return []
+    lines = counted(len(batch.cancelling), "running line")
+    return [f"{lines} will be undone, after a cancel or a removal from the file."]
+
+
+def _confirm_duplicates(file: str, duplicates: DuplicateLines | None, *, as_json: bool) -> None:
+    """Ask whether to run lines again that another batch already committed.
+
+    Raises:
+        CommandError: The answer is no, or there is no terminal.
+    """
+    if duplicates is None:
+        return
+    can_ask = sys.stdin.isatty() and not as_json
+    if can_ask and _yes(f"{file}: {duplicates}. Place them again?"):
+        return
+    advice = f"use --batch {duplicates.batch} to run only the others, or --again to run all"
+    raise CommandError(f"{file}: {duplicates}: {advice}; nothing was done", USAGE)
+
+
+@contextmanager
+def _showing_progress(activity: str) -> Generator[None]:
+    """Show a spinner during some work. In a pipe, print one line if the work takes long."""
+    console = stderr()
+    text = Text(one_line(activity))
+    announcement = threading.Timer(_SLOW_AFTER, console.print, [text])
+    if not console.is_terminal:
+        announcement.start()
+    try:
+        with console.status(text):
+            yield
+    finally:
+        announcement.cancel()
+
+
+def _yes(question: str) -> bool:
+    stderr().print(f"{question} [y/N] ", end="", soft_wrap=True)
+    try:
+        return read_input().strip().lower() in {"y", "yes"}
+    except EOFError:
+        return False
+
+
+def _nothing_done(file: str, bad: Sequence[InvalidBatchLine]) -> CommandError:
+    return CommandError(f"{file}: {_count(bad)}, see above: nothing was done", USAGE)
+
+
+def _count(bad: Sequence[InvalidBatchLine]) -> str:
+    # A line is listed once for each of its problems.
+    return counted(len({line.number for line in bad}), "invalid line")
+
+
+def _report_invalid(file: str, bad: Sequence[InvalidBatchLine], *, as_json: bool) -> None:
+    for line in bad:
+        if as_json:
+            print_json({"bad": line.model_dump(mode="json")})
+        else:
+            stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
+
+
+def _read(
+    file: str, selected: SelectedGraph, encoding: str, prompt: str | None, templates: LineTemplates
+) -> ParsedBatchFile:
+    try:
+        templates.check_for(selected.graph)
+        with nullcontext(sys.stdin.buffer) if file == STANDARD_INPUT else Path(file).open("rb") as source:
+            batch = read_batch(source, selected.tools, name=file, encoding=encoding, prompt=prompt, templates=templates)
+        return batch.model_copy(update={"lines": selected.check_lines(batch.lines)})
+    except BatchInvalid as error:
+        raise CommandError(str(error), USAGE) from error
+    except OSError as error:
+        raise CommandError(
+            f"{file}: {error.strerror}: use a JSONL or CSV file, or - for standard input", USAGE
+        ) from error
+
+
+def _stop_after(given: str | None) -> FailureThreshold | None:
+    """Parse ``--stop-after-failures``: a positive number of lines, such as 20, or a percentage, such as 2.5%."""
+    if given is None:
+        return None
+    if re.fullmatch(r"\d{1,6}", given) and int(given) > 0:
+        return FailureThreshold(lines=int(given))
+    if re.fullmatch(r"\d{1,3}(\.\d+)?%", given):
+        percent = float(given.removesuffix("%"))
+        if 0 < percent <= 100:  # noqa: PLR2004 - percent
+            return FailureThreshold(percent=percent)
+    raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)
+
+
+# ``countermand batch run --dry-run``: plan a sample of a batch, and estimate the cost of all of it.
+
+
+async def plan_sample(selected: SelectedGraph, model: str, lines: Sequence[BatchLine], *, as_json: bool) -> int:
+    """Show the plans of the first, the middle and the last line, and the estimate; returns the exit code."""
+    results: list[TurnResult] = []
+    async with temporal_client(selected.settings) as client:
+        for index in sorted({0, len(lines) // 2, len(lines) - 1}):
+            line = lines[index]
+            chat = ChatClient(
+                client=client,
+                task_queue=selected.task_queue,
+                session="dry-run",
+                model=line.model or model,
+                graph=selected.graph,
+                options=options_of(selected.settings),
+            )
+            result = await chat.plan(
+                line.text, by=line.user or local_user(), configurable=line.configurable, context=line.context
+            )
+            results.append(result)
+            _show_plan(line, result, as_json=as_json)
+
+    code = worst([exit_code_of(result.saga.state) for result in results])
+    # A sample that has failed has stopped early, so an estimate from it would be too low.
+    costs = _estimate(results, len(lines)) if code == COMMITTED else None
+    if as_json:
+        print_json({"requests": len(lines), "planned": len(results), "estimate": costs})
+    elif costs is None:
+        stdout().print(f"{counted(len(lines), 'request')}. No estimate: a sample has failed.\n{NOTHING_DONE}")
+    else:
+        basis = f"{counted(len(lines), 'request')}. If they cost on average as much as the {len(results)} above:"
+        parts = ("  " + one_line(f"{name}: {cost}") for name, cost in costs.items())
+        stdout().print(basis, *parts, NOTHING_DONE, sep="\n", soft_wrap=True)
+    return code
+
+
+def _show_plan(line: BatchLine, result: TurnResult, *, as_json: bool) -> None:
+    if as_json:
+        fields = result.model_dump(mode="json", include={"plan", "usage", "saga"})
+        print_json({"number": line.number, "id": line.id, "text": line.text, **fields})
+        return
+    stdout().print(one_line(f"line {line.number}: {line.text}"), style="bold", soft_wrap=True)
+    if result.plan:
+        stdout().print(plan_table(result.plan))
+    if cause := result.saga.cause:
+        stdout().print(one_line(f"it would fail: {cause.message}"), style="yellow", soft_wrap=True)
+    elif not result.plan:
+        stdout().print(one_line(f"no step: {result.text}"), soft_wrap=True)
+
+
+def _estimate(sample: Sequence[TurnResult], requests: int) -> JsonObject:
+    """Estimate, in words, what each model and the steps would cost if all requests were like the sample."""
+    usage_by_model: dict[str, ModelUsage] = {}
+    price_by_currency = Counter[str]()
+    for result in sample:
+        for model, usage in result.usage.items():
+            usage_by_model[model] = usage_by_model.get(model, ModelUsage()).plus(usage)
+        for step in result.plan:
+            if step.price:
+                price_by_currency[step.price.currency] += step.price.amount
+
+    factor = Decimal(requests) / len(sample)
+    estimate: JsonObject = {f"model {model}": _scaled_usage(usage, factor) for model, usage in usage_by_model.items()}
+    if not estimate:
+        estimate["models"] = "no call was seen"
+
+    amounts = [in_major_units(round(amount * factor), currency) for currency, amount in price_by_currency.items()]
+    if amounts:
+        estimate["steps"] = f"about {' and '.join(amounts)}, by the prices that tools declare"
+    else:
+        estimate["steps"] = "no tool has declared a price"
+    return estimate
+
+
+def _scaled_usage(usage: ModelUsage, factor: Decimal) -> str:
+    """Describe a model's usage multiplied by a factor: its calls, its tokens and its cost."""
+    calls = round(usage.requests * factor)
+    tokens = round((usage.input_tokens + usage.output_tokens) * factor)
+    shown_tokens = f"{tokens:,}" if tokens else "uncounted"
+    cost = "price unknown"
+    if usage.cost:
+        cost = str(usage.cost.model_copy(update={"amount": usage.cost.amount * factor}))
+    return f"about {counted(calls, 'call')}, {shown_tokens} tokens, {cost}"

@@ -1,0 +1,126 @@
+"""The MCP server's access to sessions in Temporal and in the database, for everything that the cache does not have."""
+
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.agents.chat.session_state import SessionStatus
+from countermand.agents.chat.store import ConversationStore
+from countermand.agents.chat.workflows.chat_session import ChatSession
+from countermand.cache.values import (
+    FactConflict,
+    FactRefused,
+    PutFactRequest,
+    SessionContext,
+    SessionFact,
+    SessionFacts,
+)
+from countermand.saga.history.temporal_queries import if_found, owner_query
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
+from countermand.servers.access.mcp import caller
+from countermand.servers.access.users import Permission, owner_of_saga
+
+T = TypeVar("T")
+
+MAX_LISTED = 200
+"""The number of sessions that a list shows, the newest first."""
+
+
+TOOL_RULES = {
+    "list_sessions": Permission.INSPECT,
+    "get_context": Permission.INSPECT,
+    "get_facts": Permission.INSPECT,
+    "read_feed": Permission.INSPECT,
+    "saga_status": Permission.INSPECT,
+    "put_fact": Permission.OPERATE,
+}
+"""The permission that each MCP tool needs. Customers have none: contexts hold instructions, and agents trust facts."""
+
+
+class TemporalSessionReader:
+    """The sessions of the caller's tenant. A session of another tenant is treated as not found.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        conversations: Has the contexts that sessions name.
+        tenant: The tenant of a client over stdio.
+    """
+
+    def __init__(self, client: Client, conversations: ConversationStore, *, tenant: str = "default") -> None:
+        self._client = client
+        self._conversations = conversations
+        self._tenant = tenant
+
+    @property
+    def tenant(self) -> str:
+        """The tenant of the request that is being handled."""
+        user = caller()
+        return user.tenant if user else self._tenant
+
+    async def list_sessions(self) -> tuple[str, ...]:
+        """The newest sessions, running or closed."""
+        query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self.tenant))}"
+        ids = [run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]
+        # A session that has continued as new is listed once for each run.
+        return tuple(dict.fromkeys(ids))
+
+    async def context(self, session: str) -> SessionContext | None:
+        """A session's conversation."""
+        status = await _found(self._session(session).query(ChatSession.status))
+        if status is None or status.tenant != self.tenant:
+            return None
+        if status.context is None:
+            # No turn has ended yet.
+            return SessionContext(tenant=status.tenant, session=session, version=0, messages=())
+        return await self._conversations.read(status.context, status.tenant)
+
+    async def facts(self, session: str) -> SessionFacts | None:
+        """A session's facts."""
+        facts = await _found(self._session(session).query(ChatSession.facts))
+        if facts is None or facts.tenant != self.tenant:
+            return None
+        return facts
+
+    async def put_fact(self, session: str, put: PutFactRequest) -> SessionFact | FactConflict | FactRefused | None:
+        """Store a fact through the session's workflow. Returns None if the tenant has no such session."""
+        # The facts are read only to check the session's tenant.
+        if await self.facts(session) is None:
+            return None
+        plain = put.model_dump_json()
+        if masked(plain) != plain:
+            return FactRefused(reason="the value contains a card number or an API key: store a reference to it instead")
+        try:
+            return await self._session(session).execute_update(ChatSession.put_fact, put)
+        except WorkflowUpdateFailedError as error:
+            return FactRefused(reason=str(error.cause))
+        except RPCError as error:
+            if error.status is RPCStatusCode.NOT_FOUND:
+                return FactRefused(reason="the session is closed: its facts can't be changed")
+            raise
+
+    async def saga_status(self, saga_id: str) -> JsonObject | None:
+        """The ledger of a saga of this tenant."""
+        owner = await owner_of_saga(self._client, saga_id)
+        if owner is None or owner.tenant != self.tenant:
+            return None
+        try:
+            detail = await read_saga(self._client, saga_id)
+        except SagaNotFound:
+            return None
+        return detail.model_dump(mode="json")
+
+    def _session(self, session: str) -> WorkflowHandle[ChatSession, SessionStatus]:
+        return self._client.get_workflow_handle_for(ChatSession.run, session)
+
+
+async def _found(query: Awaitable[T]) -> T | None:
+    """The result of a query, or None if the session does not exist."""
+    try:
+        return await if_found(query)
+    except WorkflowQueryFailedError:
+        # The id is that of another kind of workflow, such as a saga, which does not know the query.
+        return None

@@ -1,0 +1,129 @@
+"""Live topics for batches: the list of batches, and the progress of one batch line by line."""
+
+import asyncio
+from collections import deque
+from contextlib import aclosing
+from typing import NamedTuple
+
+from pydantic import JsonValue
+from temporalio.client import Client, WorkflowExecutionStatus
+
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.report import read_failures
+from countermand.agents.batch.snapshot import BatchNotFound, read_snapshot
+from countermand.agents.batch.state import BatchStatus
+from countermand.saga.history.temporal_queries import bounded_gather, owner_query
+from countermand.saga.model.ids import BATCH
+from countermand.saga.model.policy import in_major_units
+from countermand.saga.model.types import JsonObject, Principal
+from countermand.servers.web.live_topics import TopicState
+from countermand.servers.web.views import as_json
+
+MAX_LISTED = 30
+
+RATE_WINDOW = 30.0
+"""Seconds over which the number of lines per minute is measured."""
+
+
+async def listed(client: Client, scope: Principal, topic: TopicState) -> None:
+    """Publish the newest batches with their status."""
+    query = f"WorkflowType = 'BatchWorkflow' AND {owner_query(scope)}"
+    newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]
+    # A batch may have several runs. From the oldest to the newest, so that the newest run's status is the one kept.
+    running = {
+        execution.id.removeprefix(BATCH): execution.status is WorkflowExecutionStatus.RUNNING
+        for execution in reversed(newest)
+    }
+
+    async def describe(batch: str) -> JsonObject | None:
+        try:
+            status = await batches.status(client, batch)
+        except BatchNotFound:
+            return None
+        return {**_status(status), "live": running[batch]}
+
+    described = await bounded_gather(describe, reversed(running))
+    topic.put("batches", [row for row in described if row])
+
+
+async def follow_batch(client: Client, batch: str, topic: TopicState) -> None:
+    """Keep publishing a batch's ``status``, a ``line/<index>`` for each ended line, and ``failures`` at the end."""
+    while True:
+        began = asyncio.get_running_loop().time()
+        await _follow_until_stopped(client, batch, topic)
+        # The batch has ended or paused; an operator may resume or revoke it. A large one takes long to read.
+        duration = asyncio.get_running_loop().time() - began
+        await asyncio.sleep(min(2 + duration, 30))
+
+
+class _ProgressSample(NamedTuple):
+    """How many of a batch's lines had ended by a time of the event loop."""
+
+    time: float
+    lines: int
+
+
+class _ThroughputMeter:
+    """Measures a batch's speed over the last ``RATE_WINDOW`` seconds."""
+
+    def __init__(self) -> None:
+        self._samples: deque[_ProgressSample] = deque()
+
+    def per_minute(self, lines: int) -> float:
+        """Record how many lines have ended by now, and return how many end in a minute."""
+        newest = _ProgressSample(asyncio.get_running_loop().time(), lines)
+        self._samples.append(newest)
+        while newest.time - self._samples[0].time > RATE_WINDOW:
+            self._samples.popleft()
+
+        oldest = self._samples[0]
+        seconds = newest.time - oldest.time
+        if not seconds:
+            return 0
+        return 60 * (newest.lines - oldest.lines) / seconds
+
+
+async def _follow_until_stopped(client: Client, batch: str, topic: TopicState) -> None:
+    """Publish a batch's progress until it ends or pauses, and then its failures."""
+    rate = _ThroughputMeter()
+    stored = await read_snapshot(client, batch)
+    async with aclosing(batches.watch(client, batch)) as watched:
+        async for status, ended in watched:
+            if any(attempt.place >= len(stored.lines) for attempt in ended):
+                # A corrected file has added lines.
+                stored = await read_snapshot(client, batch)
+            for attempt in ended:
+                line = stored.lines[attempt.place]
+                row: JsonObject = {
+                    "number": line.number,
+                    "id": line.id,
+                    "text": line.text,
+                    "state": attempt.state,
+                    "attempt": attempt.attempt,
+                    "saga": stored.saga_of(attempt),
+                }
+                topic.put(f"line/{attempt.place}", row)
+            topic.put("status", {**_status(status), "rate": round(rate.per_minute(status.ended))})
+
+    failures = await read_failures(client, await read_snapshot(client, batch))
+    topic.put("failures", [as_json(failure) for failure in failures])
+
+
+def _status(status: BatchStatus) -> JsonObject:
+    states: JsonObject = {state.value: count for state, count in status.states.items()}
+    return {
+        "id": status.id,
+        "lines": status.lines,
+        "ended": status.ended,
+        "running": status.running,
+        "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.waits.items()],
+        "states": states,
+        "paused": status.paused,
+        "cancelled": status.cancelled,
+        "taken": _amounts(status.taken),
+        "returned": _amounts(status.returned),
+    }
+
+
+def _amounts(amounts: dict[str, int]) -> list[JsonValue]:
+    return [in_major_units(amount, currency) for currency, amount in sorted(amounts.items())]

@@ -1,0 +1,304 @@
+"""Follows one saga by reading its workflow history, so that a page can catch up without a worker or Redis.
+
+While a saga runs, its own history has nearly all that a page shows, and Temporal reports each new event. Afterwards,
+other workflows may change it: a recovery, a revocation or its residuals. These are polled (``read_view``).
+
+With ``keep_open``, one saga spans several turns. The history of each ``RelayedTurn`` then has only the message and the
+answer, and its steps are in the history of that saga.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from datetime import UTC, timedelta
+
+from pydantic import BaseModel
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.agents.chat.turn_io import RelayedTurnIds, TurnResult
+from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand.agents.chat.workflows.relayed_turn import RelayedTurn
+from countermand.agents.messages import WithdrawnTurns
+from countermand.saga.history.runs import read_closed, why_gone
+from countermand.saga.history.steps import RecordedStep, decode, recorded_steps
+from countermand.saga.history.temporal_queries import follow_history, if_found, read_start_input
+from countermand.saga.model.activity_inputs import STEP
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.types import EffectKind, Principal
+from countermand.saga.records.search import contents_of
+from countermand.saga.recovery.saga_reader import SagaNotFound, read_report, read_saga
+from countermand.servers.web.live_topics import TopicState, repeated
+from countermand.servers.web.views import (
+    SagaView,
+    StepView,
+    as_elements,
+    is_final,
+    referenced_objects,
+    step_views,
+    total,
+)
+
+_TURNS = {GraphTurn.__name__, RelayedTurn.__name__}
+_QUERY_TIMEOUT = timedelta(seconds=1)
+
+_POLL_INTERVAL = 1.0
+_RELAYED_INTERVAL = 0.3
+"""Seconds between two readings of a relayed turn's saga, whose steps a page can't follow by their events."""
+
+
+class TurnStartFields(BaseModel):
+    """The part of a turn's start input that a page shows."""
+
+    text: str = ""
+    principal: Principal = Principal()
+    relay: RelayedTurnIds | None = None
+    withdrawn: WithdrawnTurns | None = None
+
+
+async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
+    """Yield a saga whenever it changes, until it has ended, including the recovery of one that was terminated.
+
+    Raises:
+        RPCError: The saga does not exist, or Temporal does not respond.
+    """
+    async for events in follow_history(client, saga_id):
+        if _is_relayed(events):
+            # The turn's steps are in another history.
+            break
+        yield await _own_view(client, saga_id, events)
+        if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
+            return
+
+    # The turn is relayed, or the workflow was terminated or has failed, so that another one finishes the saga.
+    while True:
+        view = await read_view(client, saga_id)
+        yield view
+        if not view.running:
+            return
+        # A relayed turn is polled often, so that its steps appear promptly. A provider may take hours to respond.
+        is_relayed = bool(view.transaction)
+        waits_for_provider = any(step.pending for step in view.steps)
+        await asyncio.sleep(_RELAYED_INTERVAL if is_relayed and not waits_for_provider else _POLL_INTERVAL)
+
+
+async def read_view(client: Client, saga_id: str) -> SagaView:
+    """Build a saga's view from all its workflows: its own, its recovery, its revocation and its residuals.
+
+    Raises:
+        SagaNotFound: No saga has this id.
+        RPCError: Temporal does not respond.
+    """
+    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    if history and _is_relayed(history.events):
+        return await _relayed_view(client, saga_id, history.events)
+    if history:
+        own = await _own_view(client, saga_id, history.events)
+    else:
+        own = await _recorded_view(client, saga_id)
+
+    detail = await read_saga(client, saga_id)
+    # ``detail`` includes what other workflows have undone since. Take only the undos from it, because the steps in
+    # ``own`` also have what the saga's report adds, such as the outcome of a call that the policy has refused.
+    undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
+    steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
+    # A terminated saga has no running workflow for some seconds, until the janitor starts to undo it.
+    awaits_recovery = own.running and not is_final(detail.state)
+    return own.model_copy(
+        update={
+            "state": detail.state,
+            "running": detail.running or awaits_recovery,
+            "cause": detail.cause,
+            "cancelled": detail.cancelled,
+            "residuals": detail.residuals,
+            "steps": steps,
+        }
+    )
+
+
+async def cancel_saga(client: Client, saga_id: str, reason: str) -> None:
+    """Cancel a saga, or the one that a turn has left open for the next message.
+
+    A relayed turn that is running cancels its saga itself. But the turn may have ended while its saga is still open.
+    """
+    handle = client.get_workflow_handle(saga_id)
+    await handle.cancel(reason=reason)
+    described = await handle.describe()
+    if described.workflow_type != RelayedTurn.__name__:
+        return
+    start = await read_start_input(client, saga_id, TurnStartFields)
+    if start.relay is not None:
+        # The saga is not found if it has not started yet. The turn then cancels it.
+        await if_found(client.get_workflow_handle(start.relay.saga).cancel(reason=reason))
+
+
+def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
+    return events[0].workflow_execution_started_event_attributes.workflow_type.name == RelayedTurn.__name__
+
+
+async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEvent]) -> SagaView:
+    """Build a relayed turn's view: the turn's message and answer, with the current state of its saga."""
+    start_input = events[0].workflow_execution_started_event_attributes.input
+    start = await decode(client.data_converter, start_input, TurnStartFields)
+    saga_id = start.relay.saga if start.relay else ""  # A relayed turn always has a relay.
+    turn = await _own_view(client, turn_id, events)
+    # No janitor finishes a relayed turn, which would otherwise be shown as running forever.
+    turn_is_lost = events[-1].event_type in {
+        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED,
+        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TERMINATED,
+    }
+    try:
+        saga = await read_view(client, saga_id)
+    except SagaNotFound:
+        # The turn has not started its saga yet.
+        saga = turn
+    return turn.model_copy(
+        update={
+            "state": saga.state,
+            "cause": saga.cause,
+            "cancelled": saga.cancelled,
+            "steps": saga.steps,
+            "residuals": saga.residuals,
+            "summary": saga.summary,
+            "transaction": saga_id,
+            "running": turn.running and not turn_is_lost,
+        }
+    )
+
+
+async def _recorded_view(client: Client, saga_id: str) -> SagaView:
+    """Build the view of a saga from its record, when Temporal has deleted its history."""
+    closed = await read_closed(client, saga_id)
+    tools = tools_of(client)
+    if closed is None:
+        raise SagaNotFound(await why_gone(client, saga_id) or f"saga {saga_id!r}: not found")
+    # A step without an end would be shown as running.
+    ended = [step.model_copy(update={"ended": closed.decided}) for step in closed.steps]
+    return SagaView(
+        id=saga_id,
+        state=closed.state,
+        running=False,
+        cause=closed.cause,
+        cancelled=False,
+        steps=step_views(tools, ended, None, {}),
+        residuals=closed.residuals,
+        started=closed.started,
+        ended=None,
+        summary=contents_of(saga_id, closed.state, closed.steps, tools).summary,
+        by=closed.principal.user,
+    )
+
+
+async def _own_view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) -> SagaView:
+    """Build a saga's view from its own workflow alone, without later recoveries or revocations."""
+    converter = client.data_converter
+    tools = tools_of(client)
+    started = events[0].workflow_execution_started_event_attributes
+    last = events[-1]
+    # A workflow that was terminated counts as running too, since its saga still has to be undone.
+    running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
+    is_turn = started.workflow_type.name in _TURNS
+
+    result = None
+    if is_turn and not running:
+        result = await decode(converter, last.workflow_execution_completed_event_attributes.result, TurnResult)
+    steps = await recorded_steps(events, converter)
+    report = result.saga if result else None
+    if report is None and _needs_query(events, steps, running=running):
+        report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
+    turn_start = await decode(converter, started.input, TurnStartFields) if is_turn else TurnStartFields()
+
+    views = step_views(tools, steps, report, _attempts(events))
+    state = report.state if report else SagaState.OPEN
+    reads = {view.no for view in views if view.effect is EffectKind.READ}
+    writes = [step for step in steps if step.no not in reads]
+    principal = steps[0].call.principal if steps else turn_start.principal
+    return SagaView(
+        id=saga_id,
+        state=state,
+        running=running,
+        cause=report.cause if report else None,
+        cancelled=report.cancelled if report else False,
+        steps=tuple([await _with_referenced_objects(client, saga_id, step) for step in views]),
+        residuals=report.residuals if report else (),
+        started=events[0].event_time.ToDatetime(UTC),
+        ended=None if running else last.event_time.ToDatetime(UTC),
+        summary=contents_of(saga_id, state, writes, tools).summary,
+        said=turn_start.text,
+        withdrawn=turn_start.withdrawn,
+        by=principal.user,
+        text=result.text if result else "",
+        answer=tuple(as_elements(result.text)) if result else (),
+        ending=result.ending if result else "",
+        usage=total(result.usage) if result else None,
+    )
+
+
+def _needs_query(events: Sequence[HistoryEvent], steps: Sequence[RecordedStep], *, running: bool) -> bool:
+    """Whether a saga must be asked for its report, because its history lacks something that a page shows.
+
+    Pages must not slow down the workers, so a saga that is just making calls is not asked. The history lacks only its
+    outcome, an approval for which it waits, and the cause of a rollback.
+    """
+    if _is_relayed(events):
+        # A relayed turn is not a saga, and has no report.
+        return False
+    is_rolling_back = any(step.undo_no for step in steps)
+    return not running or _has_running_timer(events) or is_rolling_back
+
+
+async def _with_referenced_objects(client: Client, saga_id: str, step: StepView) -> StepView:
+    """Add to a step that waits for an approval the earlier results that explain its ids to the approver."""
+    if step.approval is None:
+        return step
+    return step.model_copy(update={"subjects": await referenced_objects(client, saga_id, step.approval.args)})
+
+
+def _has_running_timer(events: Sequence[HistoryEvent]) -> bool:
+    """Whether a timer is running, as it does while a call waits for an approval."""
+    timers: set[int] = set()
+    for event in events:
+        if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED:
+            timers.add(event.event_id)
+        # In an event of another type these ids are 0, which no timer has.
+        timers.discard(event.timer_fired_event_attributes.started_event_id)
+        timers.discard(event.timer_canceled_event_attributes.started_event_id)
+    return bool(timers)
+
+
+def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
+    """Return how often each step was tried, by its number. Temporal records an attempt when it has ended."""
+    step_by_event_id: dict[int, int] = {}
+    attempts: dict[int, int] = {}
+    for event in events:
+        # In an event of another type, these attributes are empty.
+        activity_id = event.activity_task_scheduled_event_attributes.activity_id
+        started = event.activity_task_started_event_attributes
+
+        number = activity_id.removeprefix(STEP)
+        # The ids of a step's other activities, such as its undo, have a suffix.
+        if activity_id.startswith(STEP) and number.isdigit():
+            step_by_event_id[event.event_id] = int(number)
+        if started.scheduled_event_id in step_by_event_id:
+            no = step_by_event_id[started.scheduled_event_id]
+            attempts[no] = attempts.get(no, 0) + started.attempt
+    return attempts
+
+
+async def follow_page(client: Client, saga_id: str, topic: TopicState, *, with_errors: bool) -> None:
+    """Publish a saga, even after it ends: it may be revoked, and its residuals decided."""
+    try:
+        async for view in follow_saga(client, saga_id):
+            topic.put("saga", view.shown(with_errors=with_errors))
+    except RPCError as error:
+        # If Temporal has deleted the history, ``read_view`` still finds the saga's record.
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+
+    async def read(topic: TopicState) -> None:
+        view = await read_view(client, saga_id)
+        topic.put("saga", view.shown(with_errors=with_errors))
+
+    await repeated(read)(topic)

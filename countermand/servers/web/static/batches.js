@@ -1,0 +1,205 @@
+// Batches, each with one saga per line.
+
+import { data } from "./api.js";
+import { act, may } from "./app.js";
+import { empty } from "./approvals.js";
+import { h } from "./dom.js";
+import { revokeButton } from "./revocations.js";
+import { upload } from "./upload.js";
+import { STATES, badge, count, moment, title } from "./words.js";
+
+const ORDER = ["committed", "kept", "no_effect", "compensating", "compensated", "revoked", "partly_compensated", "needs_attention"];
+
+export const batches = {
+  title: () => "Batches",
+  topics: () => ["batches"],
+  view() {
+    const found = data.get("batches")?.batches;
+    return [
+      h("h1", null, "Batches"),
+      h("p", { class: "lead" }, "A swarm of agents runs each line as a saga of its own."),
+      may("operate") && upload(),
+      found?.length === 0 && empty("No batch has run yet", "Batches from this page and from countermand batch run appear here."),
+      h(
+        "div",
+        { class: "cards" },
+        found?.map((one) =>
+          h(
+            "article",
+            { class: "card", "data-key": one.id },
+            h(
+              "header",
+              null,
+              h("h2", null, h("a", { href: `/batches/${one.id}` }, name(one.id))),
+              h("span", { class: "soft" }, phase(one)),
+            ),
+            progress(one),
+          ),
+        ),
+      ),
+    ];
+  },
+};
+
+// The id of an uploaded batch ends with a digest of its tenant.
+function name(batch) {
+  return batch.replace(/-[0-9a-f]{24}$/, "");
+}
+
+function phase(status) {
+  if (status.cancelled) return "Cancelled";
+  if (status.ended >= status.lines) return "Finished";
+  return status.paused ? "Paused" : "Running";
+}
+
+function progress(status) {
+  const text = `${status.ended.toLocaleString("en")} of ${count(status.lines, "line")} ended`;
+  return [
+    h(
+      "div",
+      { class: "bar", role: "img", "aria-label": text },
+      ORDER.map(
+        (state) =>
+          status.states[state] > 0 &&
+          h("i", {
+            class: STATES[state][1],
+            width: `${(100 * status.states[state]) / status.lines}%`,
+            "data-key": state,
+          }),
+      ),
+      status.running > 0 &&
+        h("i", { class: "busy", width: `${(100 * status.running) / status.lines}%`, "data-key": "running" }),
+    ),
+    h(
+      "p",
+      { class: "legend" },
+      h("span", null, text),
+      ORDER.map(
+        (state) =>
+          status.states[state] > 0 &&
+          h(
+            "span",
+            { class: STATES[state][1] },
+            `${status.states[state].toLocaleString("en")} ${STATES[state][0].toLowerCase()}`,
+          ),
+      ),
+      status.running > 0 && h("span", { class: "do" }, `${status.running} running`),
+    ),
+  ];
+}
+
+function waitingLines(pending) {
+  const item = ({ saga, message, deadline }) =>
+    h("li", { "data-key": saga }, h("a", { href: `/sagas/${saga}` }, saga), `: ${message}, until ${moment(deadline)}`);
+  return h("section", { class: "card" }, h("h2", null, "Lines that wait"), h("ul", null, pending.map(item)));
+}
+
+export const batch = {
+  title: (id) => id,
+  topics: (id) => [`batch:${id}`],
+  view(id) {
+    const table = data.get(`batch:${id}`) ?? {};
+    const { status, failures } = table;
+    const lines = Object.entries(table)
+      .filter(([key]) => key.startsWith("line/"))
+      .map(([, line]) => line);
+    lines.sort((one, other) => one.number - other.number);
+    return [
+      h("p", { class: "crumbs" }, h("a", { href: "/batches" }, "Batches")),
+      h("div", { class: "head" }, h("h1", null, name(id)), status && h("span", { class: "badge calm" }, phase(status))),
+      status && [progress(status), controls(id, status), figures(status)],
+      status?.pending.length > 0 && waitingLines(status.pending),
+      failures?.length > 0 &&
+        h(
+          "section",
+          { class: "card" },
+          h("h2", null, "Why lines failed"),
+          h(
+            "ul",
+            null,
+            failures.map((one) =>
+              h(
+                "li",
+                null,
+                h("strong", null, count(one.lines, "line")),
+                one.tool && ` at ${title(one.tool)}`,
+                `: ${one.message}`,
+              ),
+            ),
+          ),
+        ),
+      lines.length > 0 &&
+        h(
+          "table",
+          { class: "list" },
+          h(
+            "thead",
+            null,
+            h(
+              "tr",
+              null,
+              ["Line", "Order", "State"].map((head) => h("th", { scope: "col" }, head)),
+            ),
+          ),
+          h(
+            "tbody",
+            null,
+            lines
+              .slice(0, 500)
+              .map((line) =>
+                h(
+                  "tr",
+                  { "data-key": line.id },
+                  h("td", null, line.number),
+                  h("td", { class: "text" }, h("a", { href: `/sagas/${line.saga}` }, line.text)),
+                  h("td", null, badge(line.state)),
+                ),
+              ),
+          ),
+        ),
+      lines.length > 500 &&
+        h(
+          "p",
+          { class: "soft" },
+          `The first 500 of ${count(lines.length, "line")}. All of them: countermand batch report ${id}`,
+        ),
+    ];
+  },
+};
+
+function figures(status) {
+  const shown = [
+    status.running > 0 && ["Lines per minute", String(status.rate)],
+    ["Money taken", status.taken.join(", ") || "–"],
+    ["Money returned", status.returned.join(", ") || "–"],
+  ];
+  return h(
+    "dl",
+    { class: "figures" },
+    shown.filter(Boolean).map(([name, value]) => h("div", null, h("dt", null, name), h("dd", null, value))),
+  );
+}
+
+function controls(batch, status) {
+  if (!may("operate")) return null;
+  const lasting = (status.states.committed ?? 0) + (status.states.kept ?? 0);
+  const undo = lasting > 0 && !status.running && revokeButton("Revoke this batch …", { batch });
+  if (status.cancelled) return undo && h("div", { class: "controls" }, undo);
+  const button = (action, text, kind) =>
+    h(
+      "button",
+      { type: "button", class: kind, "data-key": action, onclick: () => act("batches/control", { batch, action }) },
+      text,
+    );
+  const failed = (status.states.compensated ?? 0) + (status.states.no_effect ?? 0);
+  const revoked = status.states.revoked ?? 0;
+  return h(
+    "div",
+    { class: "controls" },
+    status.ended < status.lines && (status.paused ? button("resume", "Resume", "main") : button("pause", "Pause")),
+    failed > 0 && !status.running && button("retry", `Try ${count(failed, "failed line")} again`),
+    revoked > 0 && !status.running && button("retry_revoked", `Run ${count(revoked, "revoked line")} again`),
+    status.ended < status.lines && button("cancel", "Cancel and undo running lines", "danger"),
+    undo,
+  );
+}

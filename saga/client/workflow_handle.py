@@ -1,0 +1,235 @@
+"""The client's side of an ``ApplicationSaga``.
+
+A call, budget or end request is a Temporal update, which the saga first accepts and later answers. The first update
+also starts the saga's workflow, so a run that sends none usually needs no workflow. A call's update has the call's id,
+and so is carried out once however often it is sent.
+
+The saga may end at any time, as when its lease runs out. Temporal then answers NOT_FOUND, and the client returns the
+workflow's result instead.
+"""
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+from temporalio.client import (
+    Client,
+    WithStartWorkflowOperation,
+    WorkflowHandle,
+    WorkflowUpdateHandle,
+    WorkflowUpdateRPCTimeoutOrCancelledError,
+    WorkflowUpdateStage,
+)
+from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.history.temporal_queries import if_found, initial_state
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.workflows.application_saga import HAS_ENDED, ApplicationSaga
+from countermand.saga.workflows.messages import (
+    ApplicationSagaInput,
+    CallRequest,
+    ClientRequest,
+    EndRequest,
+    ModelBudgetRequest,
+    PauseRequest,
+    SagaReply,
+    TransactionResult,
+)
+from countermand.saga.workflows.user_workflow import STATUS
+
+T = TypeVar("T")
+RequestT = TypeVar("RequestT", bound=ClientRequest)
+
+_IN_FLIGHT = 8
+"""Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
+
+_QUERY_TIMEOUT = timedelta(seconds=10)
+_ACCEPTED: Final = WorkflowUpdateStage.ACCEPTED
+
+_TOO_SLOW = {
+    RPCStatusCode.CANCELLED,
+    RPCStatusCode.DEADLINE_EXCEEDED,
+    RPCStatusCode.RESOURCE_EXHAUSTED,
+    RPCStatusCode.UNAVAILABLE,
+}
+"""The errors with which an overloaded server fails a request."""
+
+
+class SagaWorkflowHandle:
+    """A handle to a transaction. ``begin`` or the first call starts it; an id is never used for a second one.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        saga_id: The transaction's id. Another process continues the transaction by using the same id.
+        start: How it runs.
+        task_queue: The queue of the workers that serve its tools.
+        admit: Surrounds each update until the saga has accepted it, and may make it wait.
+        is_congested: Says whether Temporal is known to be up, but slow. An update that fails is then sent again.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        saga_id: str,
+        start: ApplicationSagaInput,
+        *,
+        task_queue: str,
+        admit: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        is_congested: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.id = saga_id
+        self.start = start
+        self.handle: WorkflowHandle[Any, TransactionResult] = client.get_workflow_handle_for(
+            ApplicationSaga.run, saga_id
+        )
+        self._client = client
+        self._task_queue = task_queue
+        # A client has a number only if its saga has started it, as the saga of a served turn starts each run of its
+        # graph. That saga is running already.
+        self._started = bool(start.client)
+        self._admit = admit
+        self._is_congested = is_congested
+        self._accepted_calls = 0
+        self._slots = asyncio.Semaphore(_IN_FLIGHT)
+
+    async def begin(self, memo: Mapping[str, str] | None = None) -> None:
+        """Start the transaction, and with it its lease. Raises ``WorkflowAlreadyStartedError``."""
+        await self._client.start_workflow(
+            ApplicationSaga.run,
+            self.start,
+            id=self.id,
+            task_queue=self._task_queue,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            search_attributes=initial_state(self.id, self.start.options, self.start.principal),
+            memo=memo,
+        )
+        self._started = True
+
+    async def call(self, request: CallRequest) -> SagaReply:
+        """Run a call as a step. If the caller is cancelled, the saga stops the call and undoes it."""
+        request = self._from_this_client(request)
+        async with self._slots:
+            try:
+                return await self._reply("countermand.call", request, request.id)
+            except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
+                # A saga that starts its own clients gives the call to its next client, so the call must not be stopped.
+                if not self.start.client:
+                    cancelling = self.handle.signal(ApplicationSaga.cancel_call, request.id)
+                    await asyncio.shield(if_found(cancelling))
+                # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
+                raise error.__cause__ or error from None
+
+    async def admit_model(self, request: ModelBudgetRequest) -> SagaReply:
+        """Wait until the budgets cover another model call. Cancelling this does not withdraw the request."""
+        request = self._from_this_client(request)
+        async with self._slots:
+            return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
+
+    async def end(self, request: EndRequest) -> TransactionResult:
+        """Commit or roll back. The report says what happened: the transaction may have ended before."""
+        request = self._from_this_client(request)
+        return await self._despite_congestion(lambda: self._end(request))
+
+    async def _end(self, request: EndRequest) -> TransactionResult:
+        """Send the end once, and return how the saga has ended."""
+        async with self._admit():
+            accepting = self.handle.start_update(
+                "countermand.end", request, wait_for_stage=_ACCEPTED, result_type=TransactionResult
+            )
+            update = await if_found(accepting)
+        if update is not None:
+            ended = await if_found(update.result())
+            if ended is not None:
+                return ended
+        # The workflow has closed before it could answer, so its own result says how the saga has ended.
+        return await self.handle.result()
+
+    async def pause(self, request: PauseRequest) -> None:
+        """Store the client state, and pause the transaction if the request has a deadline."""
+        await if_found(self.handle.signal(ApplicationSaga.pause, self._from_this_client(request)))
+
+    async def stop_recoveries(self) -> None:
+        """Tell the saga that this client makes no further attempt at its calls."""
+        await if_found(self.handle.signal(ApplicationSaga.stop_recoveries, self._from_this_client(ClientRequest())))
+
+    async def status(self) -> SagaReport:
+        """Query the transaction's report: its steps, and the calls that wait for a person."""
+        return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
+
+    async def renew(self) -> None:
+        """Renew the lease, unless a call is under way: the lease does not run during a call, and restarts after it."""
+        if not self._accepted_calls:
+            await if_found(self.handle.signal(ApplicationSaga.renew))
+
+    def _from_this_client(self, request: RequestT) -> RequestT:
+        return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
+
+    async def _send(self, update: str, request: CallRequest | ModelBudgetRequest, id_: str) -> SagaReply:
+        """Send an update once, and wait for its reply. Only its acceptance needs a permit from ``admit``."""
+        async with self._admit():
+            accepted = await self._start_update(update, request, id_)
+        self._started = True
+        if not isinstance(request, CallRequest):
+            return await accepted.result()
+
+        # The saga stops its lease's clock only for calls, so only those make ``renew`` unnecessary.
+        self._accepted_calls += 1
+        try:
+            return await accepted.result()
+        finally:
+            self._accepted_calls -= 1
+
+    async def _start_update(
+        self, update: str, request: CallRequest | ModelBudgetRequest, id_: str
+    ) -> WorkflowUpdateHandle[SagaReply]:
+        """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""
+        if not self._started:
+            start = WithStartWorkflowOperation(
+                ApplicationSaga.run,
+                self.start,
+                id=self.id,
+                task_queue=self._task_queue,
+                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+                search_attributes=initial_state(self.id, self.start.options, self.start.principal),
+            )
+            try:
+                return await self._client.start_update_with_start_workflow(
+                    update,
+                    request,
+                    start_workflow_operation=start,
+                    wait_for_stage=_ACCEPTED,
+                    id=id_,
+                    result_type=SagaReply,
+                )
+            except WorkflowAlreadyStartedError:
+                # The saga has run and closed. The plain update below gets its earlier reply, or NOT_FOUND.
+                # The start operation holds the error too; if that is never retrieved, Python prints a warning.
+                with suppress(WorkflowAlreadyStartedError):
+                    await start.workflow_handle()
+        return await self.handle.start_update(update, request, wait_for_stage=_ACCEPTED, id=id_, result_type=SagaReply)
+
+    async def _reply(self, update: str, request: CallRequest | ModelBudgetRequest, id_: str) -> SagaReply:
+        """Return the saga's reply to an update. If the saga has closed, the reply says how it has ended."""
+        reply = await self._despite_congestion(lambda: if_found(self._send(update, request, id_)))
+        self._started = True
+        if reply is None:
+            return SagaReply(error=HAS_ENDED, ended=await self.handle.result())
+        return reply
+
+    async def _despite_congestion(self, send: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an update for as long as only load explains its errors. The saga carries it out once."""
+        while True:
+            try:
+                return await send()
+            except (RPCError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
+                failure = error if isinstance(error, RPCError) else error.__cause__
+                may_be_load = isinstance(failure, RPCError) and failure.status in _TOO_SLOW
+                # An outage has the same errors, and must reach the caller.
+                if not may_be_load or not self._is_congested():
+                    raise

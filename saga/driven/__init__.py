@@ -1,1 +1,0 @@
-"""Transactions that a client outside of Temporal drives: it sends calls, then commits or aborts."""

@@ -1,0 +1,413 @@
+"""The state of a ``SagaStep``, with one class for each phase of its life cycle.
+
+A step is scheduled, may claim its ``once_per`` action, makes its forward call, and may then be undone. Other modules
+read these fields, and change them only through methods. Rules that span several phases are in ``step.py``.
+"""
+
+import asyncio
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+
+from temporalio import workflow
+
+from countermand.saga.execution.timers import UndoRetrySchedule
+from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoEvidence, UndoRecheck
+from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.reports import CompensationStatus, PendingStep, RollbackCause
+from countermand.saga.model.types import CallOutcome, JsonObject, ObjectSnapshot, ProbeAnswer
+
+
+@dataclass
+class SchedulingState:
+    """Whether a step is queued, running or stopped.
+
+    Attributes:
+        task: The task that runs the call; None before the step is launched.
+        queued: The call waits in the outbox for the commit, or did when the saga ended.
+        awaits_locks: The step waits for its locks, so nothing was sent yet.
+        stopped_by_rollback: The rollback stopped the call, and undoes it next.
+        cancelled_by_client: The saga's client cancelled this call alone.
+    """
+
+    task: asyncio.Task[None] | None = field(default=None, repr=False)
+    queued: bool = False
+    awaits_locks: bool = False
+    stopped_by_rollback: bool = False
+    cancelled_by_client: bool = False
+
+    def enqueue(self) -> None:
+        """Put the call in the outbox."""
+        self.queued = True
+
+    def dequeue(self) -> None:
+        """Take the call out of the outbox, so that no commit makes it."""
+        self.queued = False
+
+    def start(self, task: asyncio.Task[None]) -> None:
+        """Record the task that runs the call."""
+        self.dequeue()
+        self.task = task
+
+    @contextmanager
+    def awaiting_locks(self) -> Generator[None]:
+        """Mark the step as not in flight while the block waits for its locks."""
+        self.awaits_locks = True
+        try:
+            yield
+        finally:
+            self.awaits_locks = False
+
+    def stop_for_rollback(self) -> None:
+        """Allow no further attempt. The rollback decides whether to cancel a running one."""
+        self.stopped_by_rollback = True
+
+    def cancel_for_client(self) -> None:
+        """Cancel the running call at its client's request."""
+        self.cancelled_by_client = True
+        if self.task is not None:
+            self.task.cancel()
+
+
+@dataclass
+class OncePerState:
+    """A step's claim on a business action that may happen only once.
+
+    Attributes:
+        action: The action's name; empty if the tool has no ``once_per``.
+        claims: The step tried to claim the action.
+        is_duplicate: The action was done before, so the call is never made: it has no effect, and is no pivot.
+    """
+
+    action: str = ""
+    claims: bool = False
+    is_duplicate: bool = False
+
+    def claim_unless_duplicate(self) -> None:
+        """Record the attempt to claim the action. The policy skips a known duplicate, so that must never run."""
+        self.claims = not self.is_duplicate
+
+    def mark_duplicate(self) -> None:
+        """Record that an earlier call did the action."""
+        self.is_duplicate = True
+
+
+@dataclass(frozen=True)
+class ClientCallOptions:
+    """How the client of an ``ApplicationSaga`` waits for a call. The defaults describe workflow code.
+
+    Attributes:
+        lease: How long the client may be silent before it counts as dead.
+        adoptable: If the client is lost, the saga starts another, which sends the call again.
+        can_finish_later: The caller can continue whenever the call ends, even if its user no longer waits.
+        blocks_caller: The caller can't continue until the tool's code returns, even if the call is abandoned.
+        waited_for_locks: How much of its ``lock_timeout`` the call used before it reached the saga.
+    """
+
+    lease: timedelta = timedelta()
+    adoptable: bool = False
+    can_finish_later: bool = True
+    blocks_caller: bool = False
+    waited_for_locks: timedelta = timedelta()
+
+
+@dataclass
+class ClientProcessState:
+    """The process that sent a call and runs the tool's code.
+
+    Attributes:
+        activities_sent: How many activities of the call were scheduled on that process's task queue.
+        is_unreachable: The process takes no more tasks.
+        run_has_ended: The call's run waits only for the outcome of an attempt that already started.
+        orphaned: The process no longer waits for the call, and no other process has sent it again.
+    """
+
+    activities_sent: int = 0
+    is_unreachable: bool = False
+    run_has_ended: bool = False
+    orphaned: bool = False
+
+    def count_activity(self) -> None:
+        """Count an activity. The process detects a lost one by the gap in these numbers."""
+        self.activities_sent += 1
+
+    def record_liveness(self, *, is_unreachable: bool) -> None:
+        """Record whether the process still takes tasks, so that probes and undos don't wait for a dead one."""
+        self.is_unreachable = is_unreachable
+
+    def end_run(self) -> None:
+        """Record that the current client's run ended. An orphaned call belongs to no run, and keeps waiting."""
+        self.run_has_ended = not self.orphaned
+
+    def orphan(self) -> None:
+        """Record that the process is lost while the call runs."""
+        self.orphaned = True
+
+    def adopt(self) -> None:
+        """Record that a live process sent the call again."""
+        self.orphaned = False
+        self.is_unreachable = False
+        self.run_has_ended = False
+
+    def end_call(self) -> None:
+        """Record that the call ended, so there is nothing left to adopt."""
+        self.orphaned = False
+
+
+@dataclass
+class ForwardCallState:
+    """What the attempts at a call, and its probes, have found.
+
+    Attributes:
+        activity: The latest activity of the call; None if none was scheduled.
+        outcome: None while the call runs or is pending at its provider.
+        snapshot: What the saga read of the object that the call changes.
+        completed_by: Who reported the outcome, for the audit log.
+        has_unanswered_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
+        partly_done: The tool reported that the call had only a part of its effect.
+        not_called: The call was refused before it reached its provider, and is made again when its run resumes.
+        probe_unavailable: The latest probe failed, but a later one may succeed.
+        recovery: What reports show while forward recovery waits for a fault to pass.
+        releases_caller: The recovery outlasted its caller's deadline, and pauses in the background.
+    """
+
+    activity: "asyncio.Task[StepOutput] | None" = field(default=None, repr=False)
+    outcome: CallOutcome | None = None
+    result: JsonObject | None = None
+    failure: RollbackCause | None = None
+    snapshot: ObjectSnapshot | None = None
+    completed_by: str = "executor"
+    has_unanswered_attempt: bool = False
+    partly_done: bool = False
+    not_called: bool = False
+    probe_unavailable: bool = False
+    recovery: PendingStep | None = None
+    releases_caller: bool = False
+
+    # Attempts.
+
+    def record_snapshot(self, snapshot: ObjectSnapshot | None) -> None:
+        """Keep the newest snapshot. A response without one leaves the earlier one in place."""
+        self.snapshot = snapshot or self.snapshot
+
+    def start_activity(self, activity: "asyncio.Task[StepOutput]") -> None:
+        """Record the activity of the current attempt."""
+        self.activity = activity
+
+    def record_unanswered_attempt(self) -> None:
+        """Record that a request may still reach the provider."""
+        self.has_unanswered_attempt = True
+
+    def rule_out_late_request(self) -> None:
+        """Record that no unanswered request can arrive any more."""
+        self.has_unanswered_attempt = False
+
+    def record_response(self, output: StepOutput, failure: RollbackCause | None) -> None:
+        """Record an attempt's response. ``failure`` describes ``output.failure``, if there is one."""
+        self.result = output.result
+        self.record_snapshot(output.snapshot)
+        if output.pending is not None:
+            return
+        if output.failure is None:
+            self.outcome = CallOutcome.DONE
+            return
+        # The refusal of a retry says nothing about an earlier attempt that got no response.
+        self.outcome = CallOutcome.UNKNOWN if self.has_unanswered_attempt else output.failure.outcome
+        self.failure = failure
+        self.partly_done = output.failure.partly_done
+
+    # Probes.
+
+    def start_probe(self) -> None:
+        """Forget the failure of the previous probe."""
+        self.probe_unavailable = False
+
+    def record_probe(self, output: ProbeOutput) -> None:
+        """Keep the result that a probe found. The caller decides what that means for the outcome."""
+        if output.answer is ProbeAnswer.LANDED:
+            self.result = output.result
+            self.record_snapshot(output.snapshot)
+
+    def record_probe_failure(self, *, is_transient: bool) -> None:
+        """Record that a probe raised an error."""
+        self.probe_unavailable = is_transient
+
+    # Forward recovery.
+
+    def announce_recovery(self, recovery: PendingStep) -> None:
+        """Show the call as pending in the saga's reports."""
+        self.recovery = recovery
+
+    def clear_recovery(self) -> None:
+        """Stop showing the call as pending."""
+        self.recovery = None
+
+    @contextmanager
+    def pausing(self, *, in_background: bool) -> Generator[None]:
+        """Surround a pause between attempts. In the background, the caller need not wait for its end."""
+        self.releases_caller = in_background
+        try:
+            yield
+        finally:
+            self.hold_caller()
+
+    def hold_caller(self) -> None:
+        """Have the caller wait for the next attempt."""
+        self.releases_caller = False
+
+    # Outcomes.
+
+    def succeed(self, result: JsonObject | None) -> None:
+        """Record that the call took effect, and that its caller can continue with this result."""
+        self.outcome = CallOutcome.DONE
+        self.result = result
+        self.failure = None
+
+    def fail(self, outcome: CallOutcome, failure: RollbackCause, *, not_called: bool) -> None:
+        """Record that the call returned no result."""
+        self.outcome = outcome
+        self.failure = failure
+        if not_called:
+            self.not_called = True
+        if outcome is CallOutcome.UNKNOWN:
+            self.record_unanswered_attempt()
+
+    def revise_outcome(self, outcome: CallOutcome) -> None:
+        """Correct the outcome by later evidence. The failure that the caller saw stays."""
+        self.outcome = outcome
+
+    def reopen(self) -> None:
+        """Clear the outcome, because the call turned out to be pending at its provider."""
+        self.outcome = None
+        self.failure = None
+
+    def attribute_to(self, actor: str) -> None:
+        """Record that a webhook or an operator reported the outcome."""
+        self.completed_by = actor
+
+    def discard_partial_result(self) -> None:
+        """Track only the unconfirmed rest of a call whose confirmed part was undone."""
+        self.result = None
+        self.record_unanswered_attempt()
+
+
+@dataclass
+class UndoState:
+    """The progress of a step's undo, and an operator's decisions about it.
+
+    Attributes:
+        no: The undo's position among the saga's undos, from 1.
+        retries: The schedule of the undo's retries in the background, while they last.
+        evidence: What the latest undo showed. With ``doubtful``, the effect may only be invisible so far.
+        recheck: The latest recheck that started since the undo.
+        watched_since: When the watch for a late or invisible effect started.
+        reverted_at: When the provider reverted an earlier undo.
+        keeps_effect: The saga keeps its finished calls, so the step is neither undone nor a residual.
+        conflict: Another party's change, which the latest undo left alone.
+        is_conflict_accepted: An operator decided that the other party's change stays.
+        vouched_by: The operator who confirmed that the effect is gone.
+    """
+
+    status: CompensationStatus = CompensationStatus.NONE
+    no: int | None = None
+    error: str = ""
+    retries: UndoRetrySchedule | None = None
+    evidence: UndoEvidence = "returned"
+    recheck: UndoRecheck | None = None
+    watched_since: datetime | None = None
+    reverted_at: datetime | None = None
+    keeps_effect: bool = False
+    conflict: Conflict | None = None
+    is_conflict_accepted: bool = False
+    vouched_by: str = ""
+
+    # Whether the undo runs.
+
+    def schedule(self) -> None:
+        """Make the undo due. For an irreversible step, this makes its probe due."""
+        self.status = CompensationStatus.PENDING
+
+    def reset(self) -> None:
+        """Record that no undo is due or done."""
+        self.status = CompensationStatus.NONE
+        self.evidence = "returned"
+
+    def keep_effect(self) -> None:
+        """Exempt the step from the rollback."""
+        self.keeps_effect = True
+
+    def assign_number(self, no: int) -> None:
+        """Record the undo's position in the rollback."""
+        self.no = no
+
+    # Attempts.
+
+    async def next_retry(self, limit: timedelta) -> int:
+        """Wait for the next attempt in the background, and return its number. ``limit`` counts from the first."""
+        self.retries = self.retries or UndoRetrySchedule(limit)
+        return await self.retries.next_attempt()
+
+    def stop_retries(self) -> None:
+        """Drop the schedule, so that later retries start with a new limit."""
+        self.retries = None
+
+    def start_attempt(self) -> None:
+        """Forget what the previous attempt found."""
+        self.evidence = "returned"
+        self.conflict = None
+
+    def succeed(self, *, effective: bool, evidence: UndoEvidence) -> None:
+        """Record that the undo finished, and whether it found an effect to remove."""
+        # A recheck that finds nothing must not hide that an earlier undo removed an effect.
+        was_undone_before = self.recheck is not None and self.recheck.was_undone
+        self.status = CompensationStatus.DONE if effective or was_undone_before else CompensationStatus.NOOP
+        self.evidence = evidence
+
+    def fail(self, error: str, *, may_retry: bool = False, conflict: Conflict | None = None) -> None:
+        """Record a failed attempt. Without ``may_retry``, the step needs an operator."""
+        self.status = CompensationStatus.PENDING if may_retry else CompensationStatus.FAILED
+        self.error = error
+        self.conflict = conflict or self.conflict
+
+    def revert(self, error: str) -> None:
+        """Record that the provider failed an undo after accepting it. A retry then gets a new key."""
+        self.fail(error)
+        self.reverted_at = workflow.now()
+
+    def give_up(self) -> None:
+        """End all retries, probes and rechecks, and leave the step to an operator."""
+        self.status = CompensationStatus.FAILED
+
+    # Late effects.
+
+    def watch_from(self, start: datetime | None) -> None:
+        """Start the watch for a late effect at this time. None means that no later probe could find one."""
+        self.watched_since = start
+
+    def start_recheck(self, *, is_last: bool) -> None:
+        """Make the undo due again, to look for an effect that arrived since.
+
+        The undo gets a new key only if no earlier undo had an effect; see ``SagaStep.undo_key``.
+        """
+        no = self.recheck.no + 1 if self.recheck else 1
+        was_undone = self.status is CompensationStatus.DONE
+        if was_undone:
+            key_suffix = self.recheck.key_suffix if self.recheck else ""
+        else:
+            # The last key has no number. A recovery that missed some rechecks counts from too low a number, and its
+            # last recheck must not get a key that was used before.
+            key_suffix = ":again" if is_last else f":again:{no}"
+        self.recheck = UndoRecheck(no=no, is_last=is_last, was_undone=was_undone, key_suffix=key_suffix)
+        self.schedule()
+
+    # Operators' decisions.
+
+    def accept_conflict(self) -> None:
+        """Let the other party's change stay."""
+        self.is_conflict_accepted = True
+
+    def resolve_manually(self, operator: str, *, is_verified: bool) -> None:
+        """Record that an operator removed the effect, and whether a probe confirms that."""
+        self.succeed(effective=True, evidence="verified" if is_verified else "returned")
+        self.vouched_by = operator

@@ -1,0 +1,371 @@
+"""Runs undos with checks: beforehand that the effect belongs to the call, and afterwards that it is gone.
+
+An undo can return although its effect remains. Say a server was created a second ago, and the provider does not show
+it yet: the delete gets a 404, and the probe finds nothing either. So each undo reports its evidence::
+
+    verified    the probe no longer finds the effect, and there is no reason to doubt the probe
+    returned    the undo has returned, and no probe can say more
+    doubtful    the effect may not be visible yet, so the saga rechecks later
+
+A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
+
+A tool that ``undoes_by_key`` finds a call's effect by its idempotency key, so its undo is safe without the call's
+result. A pending call has a ``reference``, and a pending undo has an ``undo_reference``.
+"""
+
+import asyncio
+import hashlib
+import os
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import BaseModel
+from temporalio import activity
+
+from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput
+from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext, UndoResult
+
+_Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResult]]
+
+_NEVER_LANDED = UndoResult(effective=False, detail="the call never landed")
+_STILL_PENDING = "the call is still pending at its provider"
+
+_FIRST_PAUSE = 0.1
+"""The initial pause, in seconds, between probes of an effect that is undone, but still visible."""
+
+_TARGET_WORDS = {
+    "ACCOUNT",
+    "BUCKET",
+    "DATABASE",
+    "DB",
+    "DSN",
+    "ENDPOINT",
+    "ENV",
+    "ENVIRONMENT",
+    "HOST",
+    "PROFILE",
+    "PROJECT",
+    "REGION",
+    "STAGE",
+    "URI",
+    "URL",
+}
+"""An environment variable with one of these words in its name probably says which systems a process reaches."""
+
+_SECRETS = {"KEY", "PASS", "PASSWORD", "SECRET", "TOKEN"}
+_OF_TOOLING = ("CONDA_", "COUNTERMAND_", "PIP_", "UV_", "VIRTUAL_ENV")
+_CREDENTIALS = re.compile(r"(?<=://)[^/@]*@|password=[^&; ]*")
+"""The ``user:password@`` of a URL, or the ``password=...`` of a connection string."""
+
+
+async def verified_undo(
+    tool: ToolSpec,
+    undo: Callable[[], Awaitable[UndoResult]],
+    call: StepContext,
+    args: BaseModel,
+    *,
+    answered: bool,
+    last_recheck: bool,
+) -> UndoOutput:
+    """Run an undo, and ask the tool's probe whether the effect is gone.
+
+    Args:
+        tool: The call's tool.
+        undo: Runs its undo.
+        call: The undo's context.
+        args: The call's arguments.
+        answered: Whether the call has returned, and so is known to have had its effect.
+        last_recheck: Whether the time has passed in which an effect can be hidden.
+
+    Raises:
+        ToolUnavailable: The probe still finds the effect.
+    """
+    # Whether the undo could miss an effect that its provider does not show yet. Without a result or a key it can't:
+    # ``undo_without_result`` then runs the undo only for an effect that the probe finds, or that a reference names.
+    may_be_hidden = (answered or tool.undoes_by_key) and not tool.fenced and not last_recheck
+    # The probes run within the undo's activity, and must leave it time for the undo itself.
+    probing_seconds = tool.undo_timeout.total_seconds() / 2
+
+    # A probe that lags finds nothing afterwards either. So its "gone" counts only if it has seen the effect before.
+    was_visible = None
+    if may_be_hidden:
+        was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds / 2)
+
+    undone = await undo()
+
+    may_never_have_landed = not answered and not undone.effective
+    if may_never_have_landed and not tool.fenced and not last_recheck:
+        # No probe follows, since finding the effect would only repeat the undo with a key that has found nothing. If a
+        # request may still arrive, the saga rechecks anyway, with a new key.
+        #
+        # The exception is a ``PresumedRefusal``. Say a tool raises ``ToolException("no rooms")`` without declaring it a
+        # refusal. The call probably had no effect, and this undo by key is only a precaution. No request is in flight,
+        # so the saga rechecks only if the evidence is doubtful. This code can't tell such a call from an unanswered
+        # one, except that a call with a reference was accepted by its provider.
+        may_be_presumed_refusal = may_be_hidden and tool.probe is not None and call.reference is None
+        # If the probe has seen an effect that the undo has not found, the undo has missed it.
+        return _with_evidence(undone, "doubtful" if was_visible or may_be_presumed_refusal else "returned")
+
+    # A first undo that has had its effect is not repeated at once: the provider may only be slow to show the change.
+    grace_seconds = 0.0
+    if undone.effective and call.attempt == 1:
+        grace_seconds = min(tool.lag_window.total_seconds(), probing_seconds)
+    is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+    if is_visible:
+        raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
+
+    # Trust the undo's own report of success only if no probe could contradict it.
+    probe_is_silent = was_visible is None and is_visible is None
+    has_hit_effect = undone.effective and (was_visible or probe_is_silent)
+    if may_be_hidden and not has_hit_effect:
+        return _with_evidence(undone, "doubtful")
+    return _with_evidence(undone, "returned" if is_visible is None else "verified")
+
+
+def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
+    return UndoOutput(effective=undone.effective, detail=undone.detail, evidence=evidence)
+
+
+async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+    """Like ``finds_effect``, but None if the probe fails or takes over ``within`` seconds: the undo can't wait."""
+    with suppress(Exception):
+        async with asyncio.timeout(within):
+            return await finds_effect(tool, call, args)
+    return None
+
+
+async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
+    """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
+    left = within
+    pause = _FIRST_PAUSE
+    found = await finds_effect(tool, call, args)
+    while found and left > 0:
+        await asyncio.sleep(min(pause, left))
+        left -= pause
+        pause *= 2
+        found = await finds_effect(tool, call, args)
+    return found
+
+
+async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | None:
+    """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
+    if tool.probe is None:
+        return None
+    try:
+        probed = await tool.probe(_as_forward_call(call), args)
+    except StillPending:
+        # A call that is pending may still have its effect, so it is not gone.
+        return True
+    except ToolRefused:
+        return None
+    if probed.answer is ProbeAnswer.UNKNOWN:
+        return None
+    return probed.answer is not ProbeAnswer.NOT_LANDED
+
+
+def _as_forward_call(undo: StepContext) -> StepContext:
+    """The context for a probe within an undo. The probe has to look for the key of the call, not that of the undo."""
+    return undo.model_copy(update={"key": undo.step_key})
+
+
+def verify_restore(undone: UndoResult, call: StepContext, *, answered: bool, last_recheck: bool) -> UndoOutput:
+    """Verify an undo that reads its object before and after its write, and so needs no probe.
+
+    If the undo finds no trace of a successful call, its read may be stale. A recheck then follows, unless
+    there is a harmless explanation.
+    """
+    if isinstance(undone, UndoOutput):
+        # The undo knows that its read proves less than usual, as for a counter.
+        return undone
+    evidence: UndoEvidence = "returned"
+    if undone.effective or last_recheck or _explains_no_trace(call):
+        evidence = "verified"
+    elif answered:
+        evidence = "doubtful"
+    return UndoOutput(effective=undone.effective, evidence=evidence)
+
+
+def _explains_no_trace(call: StepContext) -> bool:
+    """Whether an undo can be expected to find nothing to restore, although the call's object was read after it."""
+    snapshot = call.snapshot
+    if snapshot is None or not snapshot.has_after:
+        return False
+    call_changed_nothing = snapshot.before == snapshot.after
+    # An earlier attempt at the undo may have restored the object, and its response was lost.
+    is_retry = call.attempt > 1
+    return call_changed_nothing or is_retry
+
+
+async def undo_without_result(
+    tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, *, is_recheck: bool
+) -> UndoResult:
+    """Undo a call that has no result, if a key, a reference or the probe identifies the effect.
+
+    An undo by its arguments alone could hit another party's effect, such as their booking of the same room.
+
+    Raises:
+        ToolRefused: Nothing identifies the effect.
+        ToolUnavailable: The probe can't tell, or the call may still have its effect.
+    """
+    # Even an undo that can do without the probe needs it for a pending call, to learn whether it has stopped the call.
+    must_watch_pending_call = _may_finish_later(tool, call) and tool.probe is not None
+    if must_watch_pending_call or not tool.undoes_without_result(call):
+        return await _undo_by_probe(tool, undo, call, args, is_recheck=is_recheck)
+
+    is_undo_pending = call.undo_reference is not None
+    if is_recheck and not is_undo_pending and await _is_pending(tool, call, args):
+        # The "pending" response was lost, and the first undo did not stop the call.
+        return await _cancel_pending_call(tool, undo, call, args)
+    return await undo(call, args, None)
+
+
+def _may_finish_later(tool: ToolSpec, call: StepContext) -> bool:
+    """Whether the provider has accepted a call as pending, and neither an accepted undo nor a fence stops it."""
+    return call.reference is not None and call.undo_reference is None and not tool.fenced
+
+
+async def _undo_by_probe(
+    tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, *, is_recheck: bool
+) -> UndoResult:
+    """Ask the probe about a call that has no result, and undo what it finds: an effect, or a pending request."""
+    try:
+        probed = await _definite_probe(tool, call, args)
+    except StillPending as accepted:
+        pending_call = call.model_copy(update={"reference": accepted.pending.reference})
+        return await _cancel_pending_call(tool, undo, pending_call, args)
+
+    # A recheck follows an undo that stopped the pending call, or saw it end.
+    was_pending_until_now = _may_finish_later(tool, call) and not is_recheck
+    if probed.answer is not ProbeAnswer.NOT_LANDED:
+        if was_pending_until_now:
+            return await _undo_finished(tool, undo, call, args, probed.result)
+        _check_is_own_effect(tool, call)
+        return await undo(call, args, probed.result)
+
+    if was_pending_until_now and not probed.failure:
+        # Some probes find a pending call only once it has finished, so "not landed" does not mean that it has ended.
+        # Only a ``failure`` says that.
+        return await _cancel_pending_call(tool, undo, call, args)
+    if tool.undoes_by_key or call.undo_reference:
+        # An undo by key can't hit another effect, and a pending undo has to be polled to its end.
+        return await undo(call, args, None)
+    return _NEVER_LANDED
+
+
+def _check_is_own_effect(tool: ToolSpec, call: StepContext) -> None:
+    """Raise ``UndoConflict`` if the effect that a probe has found may be the user's, unless an operator has decided.
+
+    Say a booking times out, and its run is rolled back. The user reads that, and books again. A probe that looks for
+    the booking's arguments can't tell the new booking from a late request.
+    """
+    is_proven = not (call.may_be_redone and tool.probes_by_arguments) or tool.undoes_by_key
+    conflict = Conflict.of([])
+    if not is_proven and call.overwrite != conflict.fingerprint:
+        raise UndoConflict("its probe finds an equal effect, which somebody may have made since the rollback", conflict)
+
+
+async def _cancel_pending_call(tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel) -> UndoResult:
+    """Undo a call that is pending, and check that this has stopped it.
+
+    Raises:
+        ToolUnavailable: The call can't be stopped, or was not. The undo is then retried until the call has ended.
+    """
+    if not tool.undoes_without_result(call):
+        raise ToolUnavailable(_STILL_PENDING)
+    undone = await undo(call, args, None)
+    try:
+        probed = await _definite_probe(tool, call, args)
+        is_stopped = probed.answer is ProbeAnswer.NOT_LANDED
+    except StillPending:
+        is_stopped = False
+    if not is_stopped:
+        raise ToolUnavailable(_STILL_PENDING)
+    return undone
+
+
+async def _undo_finished(
+    tool: ToolSpec, undo: _Undo, call: StepContext, args: BaseModel, result: BaseModel | None
+) -> UndoResult:
+    """Undo a call that was pending, and that the probe has now found."""
+    if result is not None and not tool.undoes_without_result(call):
+        # Once the call is undone, no probe can find its result again. So the history has to get the result first:
+        # the saga probes the call itself before its next attempt at this undo (``_find_result`` in ``undo.py``).
+        raise ToolUnavailable("the call has just finished, and its saga records that first")
+    undone = await undo(call, args, result)
+    if not undone.effective:
+        # The provider may replay the response that it gave to this key while the call was pending.
+        raise ToolUnavailable("the probe finds the effect, but the undo does not")
+    return undone
+
+
+async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
+    """Whether the tool has a probe, and that says that the call is pending."""
+    if tool.probe is None or call.has_equal_effect:
+        return False
+    try:
+        await tool.probe(_as_forward_call(call), args)
+    except StillPending:
+        return True
+    return False
+
+
+async def _definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
+    """Return the probe's answer. If it can't tell, this raises, so that no undo runs on a guess."""
+    if tool.probe is None:
+        raise ToolRefused(
+            "the call's outcome is unknown and the tool has no probe, so an undo could hit another party's effect: "
+            "check it at the provider"
+        )
+    probed = await tool.probe(_as_forward_call(call), args)
+    if probed.answer is ProbeAnswer.UNKNOWN:
+        raise ToolUnavailable("the probe can't tell whether the call had its effect")
+    return probed
+
+
+# Keeps one copy of an application from undoing the calls of another, as staging would those of production.
+#
+# Nothing can prove that two processes reach the same systems. So this only compares what usually tells copies apart,
+# and only for an application without a name: a name declares that all its processes are equal.
+
+
+def read_environment() -> dict[str, str]:
+    """Hash the working folder and the variables that name a host, account or the like, without URL passwords."""
+    values = {"working folder": str(Path.cwd())}
+    for name, value in os.environ.items():
+        if _names_target_system(name):
+            values[name] = _CREDENTIALS.sub("", value)
+    return {name: hashlib.sha256(os.fsencode(value)).hexdigest()[:8] for name, value in values.items()}
+
+
+def _names_target_system(variable: str) -> bool:
+    """Whether an environment variable is like ``DATABASE_URL``, and unlike ``DB_PASSWORD`` or ``PIP_INDEX_URL``."""
+    words = set(variable.upper().split("_"))
+    if words & _SECRETS or variable.startswith(_OF_TOOLING):
+        return False
+    return bool(words & _TARGET_WORDS)
+
+
+async def check_environment(call: StepContext) -> None:
+    """Raise ``ToolUnavailable`` if the process of an undo or probe differs from the one that made the call.
+
+    A variable that this process lacks counts as no difference.
+    """
+    if not call.environment:
+        # The application has a name, or any of its workers could have made the call.
+        return
+    is_calling_process = call.queue == activity.info().task_queue
+    if is_calling_process:
+        return
+    here = await asyncio.to_thread(read_environment)
+    differing = [name for name, digest in call.environment if name in here and here[name] != digest]
+    if differing:
+        raise ToolUnavailable(
+            f"the call was made with another {differing[0]} than this process has: run the application with the "
+            "original value. If the difference does not matter, name the application, as in Countermand(name=...)"
+        )

@@ -1,0 +1,101 @@
+"""The traces of a backup restore in Temporal: terminated workflows, and sagas held for an operator's decision.
+
+A saga that was open in a backup may have made more calls since, or committed, and no history shows that. Undoing the
+steps that the backup knows could refund an order that was shipped. So a restore terminates such a saga, and holds
+its steps as residuals, which only an operator resolves.
+"""
+
+from typing import NoReturn
+
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus, WorkflowHistoryEventFilterType
+
+from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import UndoRecheck
+from countermand.saga.model.idempotency_keys import call_key_of
+from countermand.saga.model.ids import RESIDUALS, StepId
+from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, StepContext
+
+RESTORED = "countermand.restored"
+"""The memo key that marks the residuals workflow of a saga held after a restore. The janitor never undoes that saga."""
+
+STOPPED = "it was running in a backup that was restored"
+"""The reason with which a restore terminates a workflow."""
+
+_LAST = 999
+"""The step number of ``AFTER_BACKUP``, higher than that of any real step."""
+
+
+def _never_called(*_given: object) -> NoReturn:
+    raise NotImplementedError("it only stands for calls that no history has")
+
+
+AFTER_BACKUP = ToolSpec(
+    name="anything_after_the_backup",
+    description="Whatever a saga did after a backup was taken.",
+    effect=EffectKind.IRREVERSIBLE,
+    args=FrozenModel,
+    result=FrozenModel,
+    forward=_never_called,
+)
+"""A placeholder tool. Each held saga gets a step of it in doubt, so undoing its known steps can't end the rollback."""
+
+
+def after_backup(like: StepContext) -> RecordedStep:
+    """Build the placeholder step for whatever the saga of the call ``like`` did after the backup."""
+    call = StepContext(
+        saga_id=like.saga_id,
+        execution=like.execution,
+        step_no=_LAST,
+        key=call_key_of(StepId(like.saga_id, like.execution, _LAST)),
+        principal=like.principal,
+        session=like.session,
+    )
+    # ``stray_attempt`` would say that a request may still be on its way. This step has sent none.
+    return RecordedStep(tool=AFTER_BACKUP.name, call=call, args={}, outcome=CallOutcome.UNKNOWN, stray_attempt=False)
+
+
+def held_for_operator(step: RecordedStep) -> RecordedStep:
+    """Return the step changed so that no undo or recheck runs until an operator decides.
+
+    The residuals workflow runs ``PENDING`` undos and rechecks undone steps. Any other residual waits for an operator.
+    """
+    if step.compensation is CompensationStatus.PENDING:
+        has_begun = bool(step.undo_no)
+        if not has_begun:
+            return step.model_copy(update={"compensation": CompensationStatus.NONE})
+        message = "it was under way in the backup, and may have finished"
+        return step.model_copy(update={"compensation": CompensationStatus.FAILED, "message": message})
+
+    if step.compensation in {CompensationStatus.DONE, CompensationStatus.NOOP}:
+        # Marking the last recheck as done prevents further ones.
+        check = step.check or UndoRecheck(was_undone=step.compensation is CompensationStatus.DONE)
+        last_recheck = check.model_copy(update={"is_last": True})
+        return step.model_copy(update={"check": last_recheck})
+    return step
+
+
+async def was_held(client: Client, saga_id: str, run_id: str | None = None) -> bool:
+    """Return True if a saga's run (by default the newest) was held after a restore, even if it is resolved by now."""
+    residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
+    if residuals is None or RESTORED not in residuals.raw_info.memo.fields:
+        return False
+    saga = await describe_workflow(client, saga_id, run_id)
+    # A run that began after the hold is a new saga with the same id.
+    return saga is None or saga.start_time <= residuals.start_time
+
+
+async def was_stopped(client: Client, run: WorkflowExecution | None) -> bool:
+    """Whether a restore has terminated a run."""
+    return run is not None and await termination_reason(client, run) == STOPPED
+
+
+async def termination_reason(client: Client, run: WorkflowExecution) -> str | None:
+    """Why a run was terminated; None if it was not."""
+    if run.status is not WorkflowExecutionStatus.TERMINATED:
+        return None
+    handle = client.get_workflow_handle(run.id, run_id=run.run_id)
+    last = await anext(handle.fetch_history_events(event_filter_type=WorkflowHistoryEventFilterType.CLOSE_EVENT))
+    return last.workflow_execution_terminated_event_attributes.reason

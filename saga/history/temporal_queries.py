@@ -1,0 +1,198 @@
+"""Requests to Temporal: for a workflow that may not exist or is busy, for many at a time, and by search attributes."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from temporalio import workflow
+from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
+from temporalio.client import Client, WithStartWorkflowOperation
+from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.model.idempotency_keys import saga_digest
+from countermand.saga.model.ids import saga_id_of
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Principal, SagaOptions
+
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
+
+InputT = TypeVar("InputT")
+
+SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
+SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
+SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
+SAGA_FORMAT = SearchAttributeKey.for_keyword("SagaFormat")
+SAGA_DIGEST = SearchAttributeKey.for_keyword("SagaDigest")
+"""The part of a saga's idempotency keys by which a completion finds the saga."""
+
+SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_FORMAT, SAGA_DIGEST)
+
+_HISTORY_FORMAT = "1"
+"""The value of ``SagaFormat``. Countermand 0.4 set none, which is how ``check_drained`` finds its workflows."""
+
+_BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
+_FIRST_PAUSE = 0.02
+_LONGEST_PAUSE = 1.0
+
+
+async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
+    """Await a request and return its result, or None if Temporal answers NOT_FOUND. Other errors are raised."""
+    try:
+        return await request
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return None
+
+
+async def update_shared(
+    client: Client,
+    start: Callable[[], WithStartWorkflowOperation[Any, Any]],
+    update: workflow.UpdateMethodMultiParam[..., ResultT],
+    argument: object,
+) -> ResultT:
+    """Send an idempotent update to a workflow that many sagas share, and start that workflow unless it runs.
+
+    The update is repeated for as long as the workflow is too busy for it, so call this under a timeout. Temporal lets a
+    workflow have ten updates at a time. It also drops those of a workflow task that is to continue as new, if a signal
+    arrives during that task, and reports an "unexpected workflow task failure".
+    """
+    pause = _FIRST_PAUSE
+    while True:
+        # Temporal's client can use a start operation only once.
+        operation = start()
+        try:
+            return await client.execute_update_with_start_workflow(update, argument, start_workflow_operation=operation)
+        except RPCError as error:
+            # The operation holds the error too; if that is never retrieved, Python prints a warning.
+            with suppress(RPCError):
+                await operation.workflow_handle()
+            if error.status not in _BUSY:
+                raise
+        await asyncio.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE)
+
+
+async def bounded_gather(
+    function: Callable[[ItemT], Awaitable[ResultT]], items: Iterable[ItemT], *, limit: int = 16
+) -> list[ResultT]:
+    """Call a function for every item, at most ``limit`` at a time; the results are in the order of the items."""
+    slots = asyncio.Semaphore(limit)
+
+    async def call(item: ItemT) -> ResultT:
+        async with slots:
+            return await function(item)
+
+    return await asyncio.gather(*map(call, items))
+
+
+async def count_workers(
+    client: Client, task_queue: str, kind: TaskQueueType.ValueType = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW
+) -> int:
+    """How many processes have polled a task queue lately. Temporal forgets one after five minutes."""
+    request = DescribeTaskQueueRequest(
+        namespace=client.namespace, task_queue=TaskQueue(name=task_queue), task_queue_type=kind
+    )
+    description = await client.workflow_service.describe_task_queue(request, retry=True)
+    return len({poller.identity for poller in description.pollers})
+
+
+async def follow_history(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
+    """Yield a workflow's history whenever it has grown, until the workflow closes. Temporal notifies; nothing polls.
+
+    Raises:
+        RPCError: The workflow does not exist, or Temporal does not respond.
+    """
+    pages = client.get_workflow_handle(workflow_id).fetch_history_events(wait_new_event=True)
+    events: list[HistoryEvent] = []
+    while True:
+        await pages.fetch_next_page()
+        if pages.current_page:
+            events += pages.current_page
+            yield events
+            # One step is several events, which a reader should get together.
+            await asyncio.sleep(0.1)
+        if pages.next_page_token is None:
+            return
+
+
+# What a workflow was started with, read from its history.
+
+
+@workflow.defn(name="StoredData", sandboxed=False)
+class StoredData:
+    """Keeps its input, such as a page of a batch or a part of a file, where every worker can read it."""
+
+    @workflow.run
+    async def run(self, _data: object) -> None:
+        """Do nothing: the workflow's first event holds the data, and ``read_start_input`` reads it."""
+
+
+async def read_start_input(
+    client: Client, workflow_id: str, input_type: type[InputT], *, run_id: str | None = None
+) -> InputT:
+    """The argument of a workflow's run, by default of its newest one.
+
+    Raises:
+        RPCError: The workflow does not exist, or Temporal does not respond.
+    """
+    events = client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1)
+    started = (await anext(events)).workflow_execution_started_event_attributes
+    (value,) = await client.data_converter.decode(started.input.payloads, [input_type])
+    return value
+
+
+# The search attributes: a saga's state, by which recovery finds it, and the owner of a saga, conversation or batch.
+
+
+def owned_by(options: SagaOptions, owner: Principal) -> TypedSearchAttributes | None:
+    """Return the search attributes for the start of a workflow that has an owner, but is not a saga."""
+    return TypedSearchAttributes(_pairs(owner)) if options.visibility else None
+
+
+def initial_state(
+    saga_id: str, options: SagaOptions, owner: Principal, state: SagaState = SagaState.OPEN
+) -> TypedSearchAttributes | None:
+    """Return the search attributes for the start of a saga, which then needs no command to publish its state."""
+    return TypedSearchAttributes(_saga_pairs(saga_id, owner, state)) if options.visibility else None
+
+
+def publish_state(options: SagaOptions, state: SagaState, owner: Principal) -> None:
+    """Put a saga's state and owner into the search attributes, where the options say that the server has them."""
+    if options.visibility:
+        pairs = _saga_pairs(saga_id_of(workflow.info().workflow_id), owner, state)
+        workflow.upsert_search_attributes([pair.key.value_set(pair.value) for pair in pairs])
+
+
+def owner_in(attributes: TypedSearchAttributes) -> Principal | None:
+    """The owner of a workflow; None if it has none, as the janitor and the workflows of other applications."""
+    tenant = attributes.get(SAGA_TENANT)
+    return Principal(tenant=tenant, user=attributes.get(SAGA_USER)) if tenant else None
+
+
+def quoted(value: str) -> str:
+    """A string literal for a visibility query, with quotes and backslashes escaped."""
+    escaped = value.replace("\\", "\\\\").replace("'", "\\'")
+    return f"'{escaped}'"
+
+
+def owner_query(owner: Principal) -> str:
+    """The visibility query for a user's workflows; without a user, for all of the tenant."""
+    pairs = [(SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
+    return " AND ".join(f"{key.name} = {quoted(value)}" for key, value in pairs if value)
+
+
+def _saga_pairs(saga_id: str, owner: Principal, state: SagaState) -> list[SearchAttributePair[str]]:
+    return [*_pairs(owner, state), SearchAttributePair(SAGA_DIGEST, saga_digest(saga_id))]
+
+
+def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:
+    """The search attributes for an owner and a state. One that has no value, as for an unknown user, is left out."""
+    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user), (SAGA_FORMAT, _HISTORY_FORMAT)]
+    return [SearchAttributePair(key, value) for key, value in pairs if value]

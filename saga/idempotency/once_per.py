@@ -1,0 +1,219 @@
+"""Implements ``once_per``: finds the step that last claimed a business action, and whether its effect remains.
+
+A step writes its claim to the record's database before it makes its call, so no effect is without one, however its
+saga ends. The claim only points to the step. Its outcome is read from the saga's record, or from its workflows as long
+as the record is behind them.
+
+Temporal keeps a copy of each claim, for as long as it keeps histories. Say the database is set back to a backup from
+before a refund. The copy still points to the refund's step, so a second refund of that order gets the first result.
+
+An action is ``free`` if it may be done, ``done`` if its effect stays, ``undecided`` while its call may yet be undone,
+and ``in_doubt`` if its saga has ended without a known result for the call.
+"""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from temporalio import activity
+from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.common import WorkflowIDConflictPolicy
+from temporalio.exceptions import ApplicationError
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import SAGA_STATE, StoredData, if_found, read_start_input
+from countermand.saga.model.idempotency_keys import call_key_of
+from countermand.saga.model.ids import BATCH_QUEUE, RESIDUALS, StepId
+from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStatus
+from countermand.saga.model.reports import LASTING, CompensationStatus, SagaReport, StepReport
+from countermand.saga.model.types import CallOutcome
+from countermand.saga.records.store import SagaRecordStore
+from countermand.saga.recovery.saga_reader import read_report, read_residuals, workflows_of
+
+_COPY = "claim/"
+"""The prefix of the id of the workflow that keeps the copy of a claim."""
+
+_PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
+"""Seconds between checks of a saga that has released the lock, and is about to close."""
+
+
+@activity.defn(name=FIND_ACTION)
+async def find_action(action: OncePerLookup) -> OncePerStatus:
+    """Return the state of a ``once_per`` action. If it is free, record the action's ``claim``, if there is one."""
+    client = activity.client()
+    records = closed_sagas_of(client)
+    if not isinstance(records, SagaRecordStore):
+        raise ApplicationError(
+            "once_per needs the audit log's database: pass audit= to CountermandPlugin", non_retryable=True
+        )
+    name = _name_of(action, client.namespace)
+    pauses = list(_PAUSES)
+    async with heartbeats():
+        while True:
+            stored = await records.claimant(client, name)
+            earlier = await _state_of(client, records, name, stored, own=action.claim)
+            if action.claim is None:
+                # The guard only reads the state, before the call is a step and holds the action's lock.
+                return earlier
+
+            if earlier.state == "undecided" and pauses:
+                # The asking step holds the action's lock, so the earlier saga has released it, and is about to close.
+                await asyncio.sleep(pauses.pop(0))
+                continue
+            if earlier.state != "free":
+                return earlier
+
+            # This fails if the stored claim has changed since it was read. The next round then looks again.
+            has_claimed = await records.claim(client, name, action.claim, replacing=stored)
+            if has_claimed:
+                await _write_copy(client, name, action.claim)
+                return earlier
+
+
+def _name_of(action: OncePerLookup, namespace: str) -> str:
+    """The name of an action, which is also that of its lock. Each application and each tenant has its own actions."""
+    # The application is known by its task queue. The workflow can't add that, because a replay does not know its queue.
+    # Its batches have a second queue, with a suffix, and share the actions of the first.
+    application = activity.info().task_queue.removesuffix(BATCH_QUEUE)
+    scope = digest([namespace, application, action.tenant, action.tool, action.values])
+    return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
+
+
+async def _state_of(
+    client: Client, records: SagaRecordStore, name: str, stored: StepId | None, *, own: StepId | None
+) -> OncePerStatus:
+    """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise.
+
+    ``own`` is the step that asks. An earlier attempt of this activity may have stored its claim, which blocks nothing.
+    """
+    earlier = OncePerStatus(name=name, state="free")
+    if stored is not None and stored != own:
+        earlier = await _left_by(client, records, stored, name)
+    if earlier.state != "free":
+        return earlier
+
+    copied = await _read_copy(client, name)
+    if copied is None or copied in {stored, own}:
+        return earlier
+    earlier = await _left_by(client, records, copied, name)
+    if earlier.state != "free":
+        # The database has lost this claim, and has to keep it for longer than Temporal does.
+        await records.claim(client, name, copied, replacing=stored)
+    return earlier
+
+
+async def _read_copy(client: Client, name: str) -> StepId | None:
+    """The claimant in Temporal's copy. A copy expires before its saga's history, unless that history was erased."""
+    copy = await if_found(read_start_input(client, _COPY + name, list[Any]))
+    if copy is None:
+        return None
+    claimant = StepId(*copy)
+    return claimant if await read_execution(client, claimant.saga_id) else None
+
+
+async def _write_copy(client: Client, name: str, claimant: StepId) -> None:
+    """Keep a copy of a claim in Temporal, as a workflow's input. It replaces any earlier copy."""
+    await client.start_workflow(
+        StoredData.run,
+        [*claimant],
+        id=_COPY + name,
+        task_queue=activity.info().task_queue,
+        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
+    )
+
+
+async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> OncePerStatus:
+    """Return the state in which the step ``key``, which claimed the action, has left it."""
+    last = await _last_workflow_of(client, key)
+    closed = await records.find(client, key.saga_id, key.execution)
+    if last is None:
+        # Only the record can tell. Without one, nothing shows that the call had no effect.
+        if closed is None:
+            return OncePerStatus(name=name, state="undecided")
+        return _ended_with(_claiming_step(closed.steps, key, name), name)
+
+    if closed is not None and _is_recorded(last, closed):
+        step = _claiming_step(closed.steps, key, name)
+        if step is not None:
+            return _ended_with(step, name)
+    return await _left_in_workflows(client, last, key, name)
+
+
+async def _last_workflow_of(client: Client, key: StepId) -> WorkflowExecutionDescription | None:
+    """The newest workflow of a step's saga; None if it has none left, or its id now belongs to another saga."""
+    newest_execution = await read_execution(client, key.saga_id)
+    if newest_execution is not None and newest_execution != key.execution:
+        return None
+    workflows = await workflows_of(client, key.saga_id)
+    return max(workflows, key=lambda workflow: workflow.start_time, default=None)
+
+
+async def _left_in_workflows(
+    client: Client, last: WorkflowExecutionDescription, key: StepId, name: str
+) -> OncePerStatus:
+    """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
+    # Only a report shows what an operator has done by hand.
+    report = await _report_of(client, last.id)
+    # Countermand 0.4 used the id of a step as its key.
+    call_keys = {call_key_of(key), str(key)}
+    if report and any(step.key in call_keys and _has_no_effect(step) for step in report.steps):
+        return OncePerStatus(name=name, state="free")
+
+    is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
+    if not is_committed and last.status is WorkflowExecutionStatus.RUNNING:
+        return OncePerStatus(name=name, state="undecided")
+
+    steps = await all_steps(client, key.saga_id, key.execution)
+    step = _claiming_step(steps, key, name)
+    # Without a step, the saga was stopped between the claim and the call.
+    if is_committed or step is None:
+        return _ended_with(step, name)
+    # The saga has made the call and has not committed, so the call may yet be undone.
+    return OncePerStatus(name=name, state="undecided")
+
+
+def _claiming_step(steps: Iterable[RecordedStep], key: StepId, name: str) -> RecordedStep | None:
+    """The step that a claim names. It must have the action's lock too, since a reset may reuse a step's number."""
+    return next((step for step in steps if step.no == key.step_no and name in step.call.locks), None)
+
+
+def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
+    """Whether a workflow has ended, and the saga's record is up to date with it.
+
+    A record that was decided before the workflow began is an earlier workflow's, as that of the commit is after a
+    revocation. A workflow has no state in its search attributes if its saga runs with ``visibility`` off.
+    """
+    return (
+        workflow.status is not WorkflowExecutionStatus.RUNNING
+        and workflow.start_time <= closed.decided
+        and workflow.typed_search_attributes.get(SAGA_STATE) in {None, closed.state}
+    )
+
+
+async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
+    """The saga's report from one of its workflows. A workflow for residuals returns it within a report of its own."""
+    if workflow_id.startswith(RESIDUALS):
+        held = await read_residuals(client, workflow_id)
+        return held.saga if held else None
+    return await read_report(client, workflow_id)
+
+
+def _ended_with(step: RecordedStep | None, name: str) -> OncePerStatus:
+    """The state of an action whose saga has ended with this step; ``step`` is None if the call was never made."""
+    if step is None or not step.in_effect:
+        return OncePerStatus(name=name, state="free")
+    if step.compensation is CompensationStatus.PENDING:
+        return OncePerStatus(name=name, state="undecided")
+    if step.outcome is CallOutcome.DONE and step.result is not None:
+        return OncePerStatus(name=name, state="done", result=step.result)
+    return OncePerStatus(name=name, state="in_doubt")
+
+
+def _has_no_effect(step: StepReport) -> bool:
+    return step.outcome is CallOutcome.REFUSED or step.compensation in {
+        CompensationStatus.DONE,
+        CompensationStatus.NOOP,
+    }

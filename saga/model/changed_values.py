@@ -1,0 +1,102 @@
+"""A read-only preview of what the undo of a committed call would find.
+
+The preview of a revocation uses this. Say a call changed a ticket's status from "open" to "closed", and a person has
+since set it to "archived". The call's ``ChangedValue`` has a digest of each of the three values. ``current`` differs
+from ``ours``, so the preview can show that the undo would conflict.
+"""
+
+import hashlib
+import json
+from collections.abc import Iterator
+from typing import Self
+
+from pydantic import JsonValue
+
+from countermand.saga.model.conflicts import FieldDifference
+from countermand.saga.model.types import FrozenModel, Text
+
+_LONGEST_REFERENCE = 100
+
+
+class ChangedValue(FrozenModel):
+    """A field, column or file that a call has changed. Its values may be large or secret, so digests stand for them.
+
+    Attributes:
+        id: The same for each call that changes it.
+        old: Its value before the call.
+        ours: The value that the call gave it.
+        current: Its value now.
+        shown: The three values, for a person.
+    """
+
+    id: str
+    old: str
+    ours: str
+    current: str
+    shown: FieldDifference
+
+    @classmethod
+    def of(cls, owner: JsonValue, values: FieldDifference) -> Self:
+        """Build an instance from a field's full values. ``owner`` identifies the field's object."""
+        return cls(
+            id=short_digest([owner, values.name]),
+            old=short_digest(values.old),
+            ours=short_digest(values.ours),
+            current=short_digest(values.current),
+            shown=values.for_display(),
+        )
+
+
+class UndoPreview(FrozenModel):
+    """What the undo of one call would find.
+
+    Attributes:
+        has_looked: False if the tool can't preview its undo.
+        is_gone: Whether its probe no longer finds the effect.
+        cells: What the undo would restore.
+        obstacle: Why the undo would stop, if its cells don't show that.
+        differences: The values of that obstacle.
+        changes: Digests of the objects that the undo would change.
+        uses: Digests of the objects that the call's effect refers to.
+    """
+
+    has_looked: bool = True
+    is_gone: bool = False
+    cells: tuple[ChangedValue, ...] = ()
+    obstacle: Text = ""
+    differences: tuple[FieldDifference, ...] = ()
+    changes: tuple[str, ...] = ()
+    uses: tuple[str, ...] = ()
+
+
+def short_digest(value: JsonValue) -> str:
+    """A short digest, by which values and objects are compared."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def value_digest(shown: JsonValue) -> str:
+    """The digest of a field's value, as a ``FieldDifference`` shows it.
+
+    Two tools may name one object and its fields differently, so that only a value links them. An update lists the
+    values that it set in ``uses``. A creation lists the values that its object received since in ``changes``.
+    """
+    return short_digest(["value", shown])
+
+
+def references_in(value: JsonValue) -> Iterator[str]:
+    """Digests of the numbers and short texts in a value. Any of them may be the id of an object."""
+    match value:
+        case dict():
+            for item in value.values():
+                yield from references_in(item)
+        case list():
+            for item in value:
+                yield from references_in(item)
+        case bool():
+            # A bool is no id, but would match ``int()`` below.
+            pass
+        case int() | str() if len(str(value)) <= _LONGEST_REFERENCE:
+            # As a text, so that 17 and "17" refer to the same object.
+            yield short_digest(["id", str(value)])
+        case _:
+            pass

@@ -1,0 +1,88 @@
+"""Timeouts and retries of a tool's forward call, its undo and its probe, and of work that outlives a saga."""
+
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from typing import Final, Literal
+
+from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel
+
+CALL_TIMEOUT = timedelta(seconds=10)
+"""The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
+
+LATE_WINDOW = timedelta(minutes=5)
+"""How long an unanswered request is expected by default. Gateways give up after 30 to 60 s, and writes land later."""
+
+PROBE_LAG = timedelta(seconds=10)
+"""How long a probe is assumed to miss a write that has landed, if its tool declares no ``late_calls_within``."""
+
+SHORT_WAIT = timedelta(seconds=10)
+"""The longest wait that is not worth moving to the background, as for a late request when a process exits."""
+
+MIN_ATTEMPTS = 3
+"""The attempts that a call gets whatever its deadline, if a retry is safe. An unrecognized error gets no more."""
+
+UNDO_ATTEMPTS = 5
+"""The default undo attempts while the saga's caller waits. Their 7.5 seconds of pauses let a provider restart."""
+
+PROBE_ATTEMPTS = 3
+
+FIRST_RETRY_PAUSE = timedelta(seconds=0.2)
+LONGEST_RETRY_PAUSE = timedelta(seconds=5)
+"""The pause between two attempts doubles from the first value to the second."""
+
+MAX_RATE_WAIT = timedelta(minutes=4)
+"""How long a running attempt may wait for its provider's rate limit. It ends before the default ``LATE_WINDOW``."""
+
+HEARTBEAT_TIMEOUT = timedelta(seconds=3)
+"""A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""
+
+SLOW_HEARTBEAT_TIMEOUT = timedelta(seconds=30)
+"""The heartbeat timeout once the usual one has passed in every attempt: the worker may only be slow."""
+
+ADMISSION_TIMEOUT = timedelta(minutes=10)
+"""How long a run waits by default until its process lets its saga begin."""
+
+LOCK_TIMEOUT = timedelta(seconds=30)
+"""How long a call waits for what other sagas hold."""
+
+
+_LONGEST_RETRY_AFTER = timedelta(hours=1)
+
+
+def backoff(retries: int, recovery_timeout: timedelta) -> timedelta:
+    """The pause after this many retries. It doubles up to 5 seconds, or up to a twentieth of a longer recovery."""
+    longest = max(LONGEST_RETRY_PAUSE, recovery_timeout / 20)
+    return min(FIRST_RETRY_PAUSE * 2 ** min(retries, 20), longest)
+
+
+def timeout_past_pivot(recovery_timeout: timedelta) -> timedelta:
+    """The recovery timeout of a saga that can't roll back any more, so that giving up would need a person."""
+    if not recovery_timeout:
+        return recovery_timeout
+    return max(recovery_timeout, BACKGROUND_RECOVERY_TIMEOUT)
+
+
+def parse_retry_after(header: str) -> timedelta | None:
+    """The delay in a ``Retry-After`` header (RFC 9110), at most an hour; None unless it is seconds or a date."""
+    if header.isdecimal():
+        # Python refuses to parse an integer with thousands of digits.
+        delay = timedelta(seconds=int(header[:9]))
+    else:
+        try:
+            delay = parsedate_to_datetime(header) - datetime.now(UTC)
+        except (TypeError, ValueError, OverflowError):
+            return None
+    return max(timedelta(), min(delay, _LONGEST_RETRY_AFTER))
+
+
+RETRY_ACTIVITY = "RetryActivity"
+APPEND: Final = "append_to_audit_log"
+SEND: Final = "send_notification"
+HOLD_LATE: Final = "hold_late_result"
+
+
+class RetryActivityInput(FrozenModel):
+    """The input of the workflow ``RetryActivity``. It can name no other activity: stored data never chooses code."""
+
+    activity: Literal["append_to_audit_log", "send_notification", "hold_late_result"]
+    args: tuple[object, ...]

@@ -1,0 +1,148 @@
+"""The vocabulary of locks: their names, deadlocks, and the business actions of ``once_per``."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import sha256
+from itertools import islice, product
+from typing import Literal, NamedTuple
+
+from pydantic import JsonValue
+
+from countermand.saga.model.ids import StepId
+from countermand.saga.model.types import FrozenModel, JsonObject
+
+MAX_LOCKS = 100
+"""The maximum number of locks for one call."""
+
+FIELD = re.compile(r"\{([^{}]*)\}")
+"""An argument in a template."""
+
+_MAX_LENGTH = 120
+
+FIND_ACTION = "countermand.find_action"
+
+ACTION = "once:"
+"""The prefix of the name of a ``once_per`` action, which is also that of its lock."""
+
+ALREADY_DONE = "\n\nThis was already done by an earlier call, and was not repeated."
+"""The note that a model reads after a result that ``once_per`` has reused."""
+
+
+# The names of a call's locks, from its tool's templates: ``account:{source}``, ``sku:{items.sku}``.
+
+
+def lock_names(templates: Iterable[str], args: JsonObject) -> tuple[str, ...]:
+    """Fill lock templates from a call's arguments, and return the sorted names.
+
+    ``"sku:{items.sku}"`` with ``{"items": [{"sku": "a"}, {"sku": "b"}]}`` gives ``sku:a`` and ``sku:b``. A missing or
+    null argument gives no name. Each template stops at ``MAX_LOCKS + 1`` names, which shows that there are too many.
+    """
+    names: set[str] = set()
+    for template in templates:
+        combinations = product(*_choices_for_parts(template, args))
+        for parts in islice(combinations, MAX_LOCKS + 1):
+            names.add(_shortened("".join(parts)))
+    return tuple(sorted(names))
+
+
+def _choices_for_parts(template: str, args: JsonObject) -> list[list[str]]:
+    """Split a template into parts, and list the texts that each part can have: a literal's own, or a field's values."""
+    choices: list[list[str]] = []
+    for index, part in enumerate(FIELD.split(template)):
+        # The split alternates between literal text and the paths in braces.
+        is_field = index % 2 == 1
+        if is_field:
+            distinct_values = dict.fromkeys(_values_at(args, part.split(".")))
+            choices.append(list(distinct_values))
+        else:
+            choices.append([part])
+    return choices
+
+
+def _values_at(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
+    """Yield the values at a path of field names, through all items of any list on the way."""
+    if isinstance(value, list):
+        for item in value:
+            yield from _values_at(item, path)
+    elif isinstance(value, dict):
+        if path:
+            yield from _values_at(value.get(path[0]), path[1:])
+        else:
+            # A mapping, such as quantities by item, stands for its keys.
+            yield from value.keys()
+    elif value is not None and not path:
+        yield lock_text(value)
+
+
+def lock_text(value: str | float) -> str:
+    """Format a value for a lock name, so that 1, 1.0 and "1" give the same text."""
+    if isinstance(value, float) and value.is_integer():
+        return str(int(value))
+    return str(value)
+
+
+def _shortened(name: str) -> str:
+    """Cut a long name, and end it with a digest of the whole name so that different names stay different."""
+    if len(name) <= _MAX_LENGTH:
+        return name
+    return f"{name[:80]}…{sha256(name.encode(errors='replace')).hexdigest()[:32]}"
+
+
+# Finds deadlocks among sagas that wait for each other.
+
+
+class WaitForEdge(NamedTuple):
+    """A saga waits for other sagas, since a time in Unix seconds."""
+
+    since: float
+    saga_id: str
+    waits_for: tuple[str, ...]
+
+
+def loses_deadlock(wait: WaitForEdge, waits: Iterable[WaitForEdge]) -> bool:
+    """Return True if ``wait`` is the newest wait in a deadlock cycle, and so is the one that must give up.
+
+    Say A waits for B, and later B waits for A. Only older waits are followed, so B finds the cycle, and A does not.
+    """
+    older = [other for other in waits if other < wait]
+
+    # The sagas that this wait depends on, directly or through other waits.
+    reached = set(wait.waits_for)
+    while True:
+        size_before = len(reached)
+        for other in older:
+            if other.saga_id in reached:
+                reached.update(other.waits_for)
+        if len(reached) == size_before:
+            return wait.saga_id in reached
+
+
+# ``once_per``: a business action is a tool plus the values of some of its arguments. It takes effect only once.
+
+
+class OncePerLookup(FrozenModel):
+    """What the activity ``FIND_ACTION`` looks for.
+
+    Attributes:
+        values: A digest of the values of the tool's ``once_per``.
+        claim: The key of the step that makes the call if the action is free; None only asks.
+    """
+
+    tool: str
+    tenant: str
+    values: str
+    claim: StepId | None = None
+
+
+class OncePerStatus(FrozenModel):
+    """The state of a ``once_per`` action. It omits the saga that performed it, which may be another user's.
+
+    Attributes:
+        name: The action's name, which is also that of its lock.
+        state: ``free``: it has no effect. ``done``: it has, with ``result``. ``undecided``: its saga has not ended.
+            ``in_doubt``: its saga has ended, and has left an effect, or may have, whose result is not known.
+    """
+
+    name: str
+    state: Literal["free", "done", "undecided", "in_doubt"]
+    result: JsonObject | None = None

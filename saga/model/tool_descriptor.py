@@ -1,0 +1,102 @@
+"""A tool's metadata without its code, so that a workflow replays on any worker, even after the tool changes."""
+
+from dataclasses import fields
+from operator import not_
+from typing import Any, NoReturn, cast
+
+from pydantic import Field, RootModel, TypeAdapter
+from typing_extensions import override
+
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import (
+    EffectKind,
+    FrozenModel,
+    JsonObject,
+)
+
+AnyObject = RootModel[JsonObject]
+
+_OF_MODELS = {"args", "result", "description"}
+"""The fields of a ``ToolSpec`` that are pydantic models, or are only for a language model to read."""
+
+_LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
+"""The options that a description can't have, by their group.
+
+``owns`` and ``list_effects`` hold functions. ``money`` needs a field of the result's model, which a description lacks.
+"""
+
+# The fields of a ``ToolSpec`` that a workflow needs. The others, such as its functions, have ``repr=False``.
+_DATA = [field for field in fields(ToolSpec) if field.repr and field.name not in _OF_MODELS]
+_ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
+
+NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
+"""How ``describe_undo`` describes an irreversible tool."""
+
+
+class ToolDescriptor(FrozenModel):
+    """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does.
+
+    It has the JSON schema of its ``result`` only where that may be simulated.
+    """
+
+    options: JsonObject
+    functions: tuple[str, ...]
+    undo: str
+    result: JsonObject = Field(default={}, exclude_if=not_)
+
+    def as_tool(self) -> ToolSpec:
+        """Build a ``ToolSpec`` with stub functions, for a workflow, which only schedules them by name."""
+
+        def runs_elsewhere(*_args: object) -> NoReturn:
+            raise NotImplementedError("a described tool has no code")
+
+        # A request for approval says what the undo does, and takes that from the undo's docstring.
+        runs_elsewhere.__doc__ = self.undo
+        options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
+        for name, value in self.options.items():
+            options[name] = _ADAPTERS[name].validate_python(value)
+        result = _with_schema(self.result) if self.result else AnyObject
+        # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
+        return ToolSpec(description="", args=AnyObject, result=result, dynamic=True, **options)
+
+
+def _with_schema(schema: JsonObject) -> type[AnyObject]:
+    """A model that accepts any object but reports this schema, from which a dry run makes up a result."""
+
+    class SimulatedResult(AnyObject):
+        @classmethod
+        @override
+        def model_json_schema(cls, *_args: object, **_kwargs: object) -> JsonObject:
+            return schema
+
+    return SimulatedResult
+
+
+def describe(tool: ToolSpec, result: JsonObject | None = None) -> ToolDescriptor:
+    """Return a tool's serializable description, which is all that a workflow needs."""
+    options: JsonObject = {}
+    for field in _DATA:
+        value = getattr(tool, field.name)
+        if value == field.default:
+            continue
+        adapter = _ADAPTERS[field.name]
+        dumped = adapter.dump_python(value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True)
+        # A group of options, such as ``Execution``, is empty if all of them have their defaults.
+        if dumped != {}:
+            options[field.name] = dumped
+    functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
+    return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool), result=result or {})
+
+
+def describe_undo(tool: ToolSpec) -> str:
+    """What undoing a call does: the first line of the compensation's docstring."""
+    if tool.effect is EffectKind.IRREVERSIBLE:
+        return NO_UNDO
+    if tool.undo is None:
+        return "nothing: it only reads"
+    if tool.undo.__doc__:
+        return tool.undo.__doc__.strip().partition("\n")[0]
+    # A lambda is named after its tool, as in ``pay.undo``, which would tell an approver nothing.
+    if tool.undo_name is None or tool.undo_name == f"{tool.name}.undo":
+        return "it can be undone"
+    return tool.undo_name

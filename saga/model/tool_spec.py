@@ -1,0 +1,280 @@
+"""A tool as the executor sees it: a forward function, and how its effect is undone."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from typing import Any, Generic, Literal, Protocol, Self
+
+from pydantic import BaseModel
+from typing_extensions import TypeVar, override
+
+from countermand.saga.model.changed_values import UndoPreview
+from countermand.saga.model.declaration_site import DeclarationSite
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT, LATE_WINDOW, MAX_RATE_WAIT, UNDO_ATTEMPTS
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.masking import secret_field
+from countermand.saga.model.policy import Money
+from countermand.saga.model.tool_options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
+from countermand.saga.model.types import (
+    EffectKind,
+    FrozenModel,
+    ObjectSnapshot,
+    Principal,
+    ProbeResult,
+    StepContext,
+    UndoResult,
+)
+
+ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
+ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
+
+_ADVISE_KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
+_ADVISE_FENCING = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SnapshotReaders:
+    """The functions by which a saga reads the object of a call. Each takes the call's context and its arguments.
+
+    Attributes:
+        before: Reads the object that the call is about to change. Raises ``ToolRefused`` if no undo could restore it.
+        after: Also takes the call's result. It returns None if it can't see the call's effect.
+        write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
+    """
+
+    after: Callable[[StepContext, BaseModel, BaseModel], Awaitable[ObjectSnapshot | None]]
+    before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]] | None = None
+    write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ToolSpec(Generic[ArgsT, ResultT]):
+    """The specification of a tool, in whichever form it was written: the ``declaration`` of a declared tool.
+
+    The attributes not listed here are its options: see ``compensable``, ``Cost`` and ``ToolOptions``.
+
+    Attributes:
+        name: What agents call it; also the Temporal activity's type.
+        description: What the model reads.
+        effect: ``read``, ``compensable`` or ``irreversible``.
+        args: The arguments' model, the tool's schema for the LLM.
+        result: The result's model.
+        forward: Makes the call. Raises ``ToolRefused``, ``ToolUnavailable`` or ``StillPending``.
+        undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
+            the outcome is unknown.
+        undo_name: The compensation's name; also the Temporal activity's type of the undo.
+        probe: Asks whether the call landed; read-only.
+        preview: Looks at what the undo of a committed call would find, and changes nothing.
+        tracking: Set if the tool declares ``read=``.
+        reads_first: Whether the saga records the object's value before the call.
+        is_restorable: Whether the undo writes that value back.
+        probes_by_arguments: Whether the probe gets no key, and so would also find the effect of an equal, earlier call.
+        undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
+        undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
+        restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
+        free: Whether a tool without a ``price`` is known to cost nothing, as by ``cost="free"``.
+        owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
+        owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
+        needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
+        dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
+            workflow must be the very object that the worker serves.
+        site: Where it was declared.
+    """
+
+    name: str
+    description: str
+    effect: EffectKind
+    args: type[ArgsT]
+    result: type[ResultT]
+    forward: Callable[[StepContext, ArgsT], Awaitable[ResultT]] = field(repr=False)
+    undo: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[UndoResult]] | None = field(default=None, repr=False)
+    undo_name: str | None = None
+    probe: Callable[[StepContext, ArgsT], Awaitable[ProbeResult[ResultT]]] | None = field(default=None, repr=False)
+    restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    preview: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[UndoPreview]] | None = field(
+        default=None, repr=False
+    )
+    tracking: SnapshotReaders | None = field(default=None, repr=False)
+    reads_first: bool = False
+    is_restorable: bool = False
+    probes_by_arguments: bool = field(default=False, repr=False)
+    undoes_by_key: bool = False
+    undoes_by_reference: bool = False
+    approval: Approval = "irreversible"
+    locks: tuple[str, ...] = ()
+    once_per: tuple[str, ...] = ()
+    outbox: bool = False
+    formerly: tuple[str, ...] = ()
+    guarantees: Guarantees = field(default_factory=Guarantees)
+    execution: Execution = field(default_factory=Execution)
+    trust: Trust = field(default_factory=Trust, compare=False)
+    monitoring: Monitoring = field(default_factory=Monitoring)
+    price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
+    free: bool = True
+    purchase: str | None = None
+    paid_by: str | None = None
+    owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
+    owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
+    needs_worker: bool = field(default=True, repr=False)
+    dynamic: bool = False
+    site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        """Reject a secret that would be kept in history, and ``money`` without a field for it."""
+        for what, model in (("argument", self.args), ("result", self.result)):
+            if field := secret_field(model):
+                raise ToolDeclarationError(
+                    f"tool {self.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
+                    "pass a reference, and read the secret from your vault or environment in the tool"
+                )
+        if self.monitoring.money is not None and len(self.money_fields) != 1:
+            raise ToolDeclarationError(
+                f"tool {self.name!r}: money={self.monitoring.money!r} needs a result with one field of type "
+                f"Money, {self.result.__name__} has {len(self.money_fields)}"
+            )
+
+    @property
+    def declaration(self) -> Self:
+        """The tool itself, so that a ``ToolSpec`` satisfies the ``DeclaredTool`` protocol."""
+        return self
+
+    @property
+    def repeatable(self) -> bool:
+        """Whether a retry is safe: the tool is idempotent or a read. A probe is not enough, as a call may land late."""
+        return self.guarantees.idempotent or self.effect is EffectKind.READ
+
+    @property
+    def may_resend_after_probe(self) -> bool:
+        """Whether a call without a key may be resent once its probe has found nothing for long enough.
+
+        No undo could remove the duplicate of an irreversible call, so its tool has to declare how long that is.
+        """
+        is_bounded = self.effect is not EffectKind.IRREVERSIBLE or self.guarantees.late_calls_within is not None
+        return self.probe is not None and is_bounded
+
+    @property
+    def first_name(self) -> str:
+        """The name under which the tool was first released. Its ``once_per`` actions keep that name."""
+        return self.formerly[0] if self.formerly else self.name
+
+    def under_former_name(self, name: str) -> Self:
+        """A copy for the steps that were recorded under one of its former names."""
+        undo_name = self.undo_name
+        # An undo that is named after its tool, as ``<tool>.<name>``, was recorded under the tool's former name too.
+        if undo_name and undo_name.startswith(f"{self.name}."):
+            undo_name = name + undo_name.removeprefix(self.name)
+        return replace(self, name=name, undo_name=undo_name)
+
+    def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
+        """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""
+        return replace(self, trust=replace(self.trust, argument_ids={**kinds, **self.trust.argument_ids}))
+
+    def undoes_without_result(self, call: StepContext) -> bool:
+        """Whether the undo can identify this call's effect without a result or a probe."""
+        return self.undoes_by_key or (self.undoes_by_reference and call.reference is not None)
+
+    @property
+    def fenced(self) -> bool:
+        """Whether an undo rules out a late effect, also if the call's outcome is unknown.
+
+        The provider must reject a call that arrives after its undo, and the undo must be able to run without a result.
+        """
+        return self.guarantees.rejects_late_calls and self.undoes_by_key and self.effect is EffectKind.COMPENSABLE
+
+    @property
+    def late_window(self) -> timedelta:
+        """How long after an attempt ends without a response its request may still take effect."""
+        declared = self.guarantees.late_calls_within
+        return max(LATE_WINDOW, self.timeout) if declared is None else declared
+
+    @property
+    def lag_window(self) -> timedelta:
+        """How long the provider may hide a change that it has confirmed."""
+        declared = self.guarantees.late_calls_within
+        return self.timeout if declared is None else declared
+
+    @property
+    def timeout(self) -> timedelta:
+        """The time limit of one attempt at a step's call."""
+        return self.execution.timeout or CALL_TIMEOUT
+
+    @property
+    def rate_wait(self) -> timedelta:
+        """How long an activity may have to wait for the provider's rate limit, in addition to its time limit."""
+        return timedelta() if self.execution.provider is None else MAX_RATE_WAIT
+
+    @property
+    def undo_timeout(self) -> timedelta:
+        """The time limit of one attempt at the undo; by default the call's, which is likely to be as slow."""
+        return self.execution.undo_timeout or max(self.timeout, CALL_TIMEOUT)
+
+    @property
+    def undo_attempts(self) -> int:
+        """How often the undo is tried while the saga's caller waits."""
+        return self.execution.undo_attempts or max(self.execution.max_attempts or 1, UNDO_ATTEMPTS)
+
+    @property
+    def on_failure(self) -> OnFailure:
+        """What the saga does when the call's last attempt has failed."""
+        default = "continue" if self.effect is EffectKind.READ else "rollback"
+        return self.execution.on_failure or default
+
+    @property
+    def money_fields(self) -> list[str]:
+        """The fields of the result that are ``Money``."""
+        return [name for name, field in self.result.model_fields.items() if field.annotation is Money]
+
+
+class DeclaredTool(Protocol[ArgsT, ResultT]):
+    """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``."""
+
+    @property
+    def declaration(self) -> ToolSpec[ArgsT, ResultT]:
+        """The tool as a saga runs it."""
+        ...
+
+
+# What a rollback can guarantee for an unanswered call, and how the tool could strengthen that guarantee.
+
+
+class RollbackGuarantee(FrozenModel):
+    """What a rollback guarantees for an unanswered call. ``to_raise`` says how to strengthen that, if possible."""
+
+    level: Literal["read", "fenced", "checked", "manual"]
+    meaning: str
+    to_raise: str = ""
+
+    @override
+    def __str__(self) -> str:
+        summary = f"{self.level}: {self.meaning}"
+        return f"{summary}. To raise it: {self.to_raise}" if self.to_raise else summary
+
+
+def _recovery_of(tool: ToolSpec) -> str:
+    if tool.repeatable:
+        return "retried, then"
+    return "probed until it is found or can be resent, or else" if tool.may_resend_after_probe else "not resent, but"
+
+
+def guarantee_of(tool: ToolSpec) -> RollbackGuarantee:
+    """The guarantee that follows from what a tool declares."""
+    if tool.effect is EffectKind.READ:
+        return RollbackGuarantee(level="read", meaning="it has no effect")
+
+    opening = f"an unanswered call is {_recovery_of(tool)}"
+    window = f"{tool.late_window.total_seconds():g} s"
+    if tool.fenced:
+        return RollbackGuarantee(level="fenced", meaning=f"{opening} undone for good")
+
+    can_find_effect = tool.undoes_by_key or tool.probe
+    if tool.undo and can_find_effect:
+        meaning = f"{opening} undone if it landed, and watched for {window}"
+        to_raise = _ADVISE_FENCING if tool.undoes_by_key else _ADVISE_KEY
+        return RollbackGuarantee(level="checked", meaning=meaning, to_raise=to_raise)
+    if tool.probe:
+        return RollbackGuarantee(level="checked", meaning=f"{opening} looked for during {window}; it can't be undone")
+
+    to_raise = f"pass probe=; or {_ADVISE_KEY}" if tool.undo else "pass probe="
+    return RollbackGuarantee(
+        level="manual", meaning=f"{opening} left in doubt, for a person to decide", to_raise=to_raise
+    )

@@ -1,0 +1,302 @@
+"""Classifies an exception as a kind of fault, which decides whether and when its request is sent again.
+
+The hard case is an error that says "I did not reach the provider". It describes only the last request::
+
+    0.0 s    the SDK sends the request; the provider applies it, and restarts
+    0.5 s    the SDK retries, and its connection is refused
+    1.5 s    the SDK retries again, and raises "connection refused"
+
+So an error counts as a rejection only if nothing points to an earlier request: no earlier failure among its causes, no
+retry in its response, and no time for one. Every sign can only make the saga wait longer before it resends.
+
+Only types and typed fields take part in this, never the text of an error.
+"""
+
+import socket
+import ssl
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
+from http import HTTPStatus
+from typing import Any, cast
+
+from countermand.saga.model.default_timeouts import parse_retry_after
+from countermand.saga.model.errors import FaultKind, ToolUnavailable
+
+_NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
+
+# The classes of optional libraries, by their import paths.
+
+_TOOL_EXCEPTION = "langchain_core.tools.base.ToolException"
+
+_CONNECT_ERRORS = (
+    "builtins.ConnectionRefusedError",
+    "socket.gaierror",
+    "aiohttp.ClientConnectorError",
+    "botocore.exceptions.EndpointConnectionError",
+    "httpx.ConnectError",
+    "httpx2.ConnectError",
+    "urllib3.exceptions.NewConnectionError",
+)
+_CONNECT_TIMEOUTS = (
+    "aiohttp.ConnectionTimeoutError",
+    "botocore.exceptions.ConnectTimeoutError",
+    "httpx.ConnectTimeout",
+    "httpx.PoolTimeout",
+    "httpx2.ConnectTimeout",
+    "httpx2.PoolTimeout",
+    "requests.ConnectTimeout",
+)
+"""With these two groups, a client has failed to get a connection, and so has not sent its request."""
+
+_TRANSPORT_ERRORS = (
+    "aiohttp.ClientConnectionError",
+    "aiohttp.ClientPayloadError",
+    "botocore.exceptions.HTTPClientError",
+    "http.client.IncompleteRead",
+    "httpx.TransportError",
+    "httpx2.TransportError",
+    "requests.ConnectionError",
+    "requests.Timeout",
+)
+"""With these, a request may have been sent, and no whole response has arrived."""
+
+_HTTP_CLIENT_ERRORS = (
+    "builtins.OSError",  # Also the base class of the errors of urllib and requests.
+    "aiohttp.ClientError",
+    "httpx.HTTPError",
+    "httpx2.HTTPError",
+    "urllib3.exceptions.HTTPError",
+)
+"""The errors of clients that by default do not repeat a write. Any other class may be that of an SDK which does."""
+
+_REJECTIONS = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
+_MAY_PASS = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT, HTTPStatus.TOO_EARLY}
+"""The other client errors of RFC 9110 and RFC 8470 that a retry may avoid."""
+
+_AWS_THROTTLING = {
+    "ProvisionedThroughputExceededException",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "Throttling",
+    "ThrottlingException",
+    "TooManyRequestsException",
+}
+"""The error codes with which AWS says "too many requests", mostly with HTTP 400."""
+
+_PROMPT_REJECTION = timedelta(seconds=3)
+"""A later rejection may come from a proxy that has given up on the provider, or from the tool's own retry loop."""
+
+_SHORTEST_SDK_BACKOFF = timedelta(seconds=0.35)
+"""The SDKs of Stripe, OpenAI and Anthropic pause for longer than this before they retry."""
+
+
+def classify(
+    error: BaseException, already_handled: BaseException | None = None, *, duration: timedelta = timedelta.max
+) -> FaultKind:
+    """Return the kind of fault behind an exception.
+
+    Args:
+        error: What a tool or a model has raised.
+        already_handled: The exception that its caller was handling. Python chains it, but it has caused nothing.
+        duration: How long the attempt took. Without it, no error counts as a rejection.
+    """
+    chain = list(causes(error, already_handled))
+    for position, cause in enumerate(chain):
+        if isinstance(cause, ToolUnavailable):
+            return cause.kind
+        status = status_of(cause)
+        if _is_connect_failure(cause) or status in _REJECTIONS:
+            is_only_request = _is_only_request(cause, chain[:position], chain[position + 1 :], duration)
+            return FaultKind.REJECTED if is_only_request else FaultKind.UNANSWERED
+        if _is_unanswered(cause):
+            return FaultKind.UNANSWERED
+        if status is not None and status >= HTTPStatus.BAD_REQUEST and status not in _MAY_PASS:
+            return FaultKind.PERMANENT
+    return FaultKind.UNRECOGNIZED
+
+
+def _is_only_request(
+    rejection: BaseException, wrappers: Sequence[BaseException], earlier: Sequence[BaseException], duration: timedelta
+) -> bool:
+    """Whether nothing suggests that another copy of a rejected request has reached the provider."""
+    if has_retried(rejection) or _follows_failed_request(rejection, earlier):
+        return False
+    if not all(map(_is_of_http_client, [*wrappers, rejection])):
+        return duration < _SHORTEST_SDK_BACKOFF
+    return duration < _PROMPT_REJECTION or _is_instance(rejection, *_CONNECT_TIMEOUTS)
+
+
+def has_retried(error: BaseException) -> bool:
+    """Whether botocore or urllib3 reports that it has repeated the request."""
+    by_botocore = _field(error, "response", "ResponseMetadata", "RetryAttempts")
+    by_urllib3 = _field(error, "response", "raw", "retries", "history")
+    return bool(by_botocore or by_urllib3)
+
+
+def _follows_failed_request(rejection: BaseException, earlier: Sequence[BaseException]) -> bool:
+    """Whether a rejection was raised while the failure of a request that was sent was being handled."""
+    for error in earlier:
+        # A client's connect timeout wraps the socket's.
+        is_own_timeout = isinstance(error, TimeoutError) and _is_instance(rejection, *_CONNECT_TIMEOUTS)
+        if is_own_timeout or _is_connect_failure(error) or status_of(error) in _REJECTIONS:
+            continue
+        if _is_unanswered(error):
+            return True
+    return False
+
+
+def _is_of_http_client(error: BaseException) -> bool:
+    """Whether an error is that of a plain HTTP client, or a generic one with which a tool has wrapped such an error."""
+    return type(error) in {Exception, RuntimeError} or _is_instance(error, _TOOL_EXCEPTION, *_HTTP_CLIENT_ERRORS)
+
+
+def _is_connect_failure(error: BaseException) -> bool:
+    """Whether this very error says that its request was never sent."""
+    # urllib and urllib3 keep the failure in ``reason``, and requests passes urllib3's error as its first argument.
+    argument = error.args[0] if error.args else None
+    candidates = (error, _field(error, "reason"), _field(argument, "reason"))
+    return any(_is_instance(each, *_CONNECT_ERRORS, *_CONNECT_TIMEOUTS) for each in candidates)
+
+
+def was_never_sent(error: BaseException, already_handled: BaseException | None) -> bool:
+    """Whether the last request before an error was a write that got no connection. Others may have preceded it."""
+    chain = list(causes(error, already_handled))
+    for position, cause in enumerate(chain):
+        if _is_connect_failure(cause):
+            return not is_of_read_request(cause) and not _follows_failed_request(cause, chain[position + 1 :])
+        if _is_unanswered(cause) or status_of(cause) is not None:
+            return False
+    return False
+
+
+def got_no_response(error: BaseException, already_handled: BaseException | None) -> bool:
+    """Guess whether a timeout, a broken connection or a server error is behind an error. False proves nothing."""
+    return any(map(_is_unanswered, causes(error, already_handled)))
+
+
+def _is_unanswered(error: BaseException) -> bool:
+    if isinstance(error, ToolUnavailable) or is_network_failure(error) or is_server_error(error):
+        return True
+    # An MCP adapter reports its own failure, not the server's response.
+    return has_content_blocks(error) and error.__cause__ is not None
+
+
+def is_network_failure(error: BaseException) -> bool:
+    """Whether this very error is a timeout, or a connection that has failed or broken."""
+    if isinstance(error, _NETWORK_ERRORS) or _is_connect_failure(error) or _is_instance(error, *_TRANSPORT_ERRORS):
+        return True
+    has_request_without_response = _field(error, "request") is not None and status_of(error) is None
+    return has_request_without_response or _field(error, "connection_invalidated") is True  # SQLAlchemy
+
+
+# Wrappers and their causes.
+
+
+def _is_instance(value: object, *paths: str) -> bool:
+    """Like ``isinstance``, for classes by their import paths. A library that nothing has imported has no instances."""
+    for path in paths:
+        module, _, name = path.rpartition(".")
+        kind = getattr(sys.modules.get(module), name, None)
+        if kind is not None and isinstance(value, kind):
+            return True
+    return False
+
+
+def is_tool_exception(error: BaseException) -> bool:
+    """Whether an error is LangChain's ``ToolException``, whose import takes a second."""
+    return _is_instance(error, _TOOL_EXCEPTION)
+
+
+def cause_of(error: BaseException, already_handled: BaseException | None) -> BaseException | None:
+    """The error that has led to this one. ``from None`` only hides it from tracebacks, so it still counts."""
+    if error.__cause__ is not None:
+        return error.__cause__
+    wrapped = [argument for argument in error.args if isinstance(argument, BaseException)]
+    if wrapped and is_tool_exception(error):
+        # ``raise ToolException(last_error)`` after a loop of retries, where Python has set no context.
+        return wrapped[0]
+    if error.__context__ is already_handled:
+        return None
+    return error.__context__
+
+
+def causes(error: BaseException, already_handled: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, its cause, the cause of that, and so on."""
+    seen: set[int] = set()
+    current: BaseException | None = error
+    while current is not None and id(current) not in seen:
+        yield current
+        seen.add(id(current))
+        current = cause_of(current, already_handled)
+
+
+# The typed fields of errors. Each client has its own names for them.
+
+
+def status_of(error: object) -> int | None:
+    """The HTTP status that this very error carries, if any. A throttled request to AWS counts as HTTP 429."""
+    if str(_field(error, "response", "Error", "Code")) in _AWS_THROTTLING:
+        return HTTPStatus.TOO_MANY_REQUESTS.value
+    places = (
+        ("status_code",),
+        ("status",),
+        ("http_status",),
+        ("response", "status_code"),
+        ("response", "status"),
+        ("response", "http_status"),
+        ("response", "ResponseMetadata", "HTTPStatusCode"),
+    )
+    for place in places:
+        status = _field(error, *place)
+        if isinstance(status, int):
+            return int(status)
+    return None
+
+
+def retry_after_of(error: BaseException, already_handled: BaseException | None = None) -> timedelta | None:
+    """How long the provider asks to wait, if an error or one of its causes says so."""
+    for cause in causes(error, already_handled):
+        if isinstance(cause, ToolUnavailable):
+            return cause.retry_after
+        own_field = _field(cause, "retry_after")
+        if isinstance(own_field, str | int | float):
+            return parse_retry_after(own_field if isinstance(own_field, str) else f"{own_field:.0f}")
+        for place in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
+            headers: Any = _field(cause, *place)
+            if not hasattr(headers, "items"):
+                continue
+            for name, value in headers.items():
+                if str(name).lower() == "retry-after":
+                    return parse_retry_after(str(value))
+    return None
+
+
+def is_server_error(error: object) -> bool:
+    """Whether this very error has a status of 500 or above."""
+    status = status_of(error)
+    return status is not None and status >= HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+def is_of_read_request(error: BaseException) -> bool:
+    """Whether the failed request only reads. Its error then says nothing about a write that the tool sent before."""
+    places = (("request", "method"), ("response", "request", "method"), ("request_info", "method"))
+    return any(_field(error, *place) in ("GET", "HEAD", "OPTIONS") for place in places)
+
+
+def has_content_blocks(error: BaseException) -> bool:
+    """Whether an error has its content as a list of blocks, as MCP sends it."""
+    return isinstance(_field(error, "tool_content"), list)
+
+
+def _field(value: object, *path: str) -> object:
+    """Follow attributes and keys; None if one is missing."""
+    for name in path:
+        if isinstance(value, Mapping):
+            value = cast("Mapping[str, object]", value).get(name)
+            continue
+        try:
+            value = getattr(value, name)
+        except Exception:  # noqa: BLE001 - httpx raises RuntimeError for a request that is not set
+            return None
+    return value

@@ -1,0 +1,75 @@
+"""Encrypts and decrypts the parts of a saga's record, with the payload keys of a Temporal client.
+
+A record holds the same arguments and results as the saga's history, so it gets the same protection: Countermand's
+envelope, and the user's own payload codec if the client has one.
+
+A record has two encrypted parts: its list item, which lists show, and its body, which has all that the undos need.
+"""
+
+from dataclasses import replace
+from typing import Protocol, TypeVar, runtime_checkable
+
+from pydantic import BaseModel
+from temporalio.api.common.v1 import Payloads
+from temporalio.client import Client
+from temporalio.converter import PayloadCodec
+
+from countermand.saga.model.errors import AuditError
+from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+
+_MAX_BYTES = 2**29
+"""A record has all arguments and results of a saga. Both databases hold values of up to 1 GB."""
+
+
+@runtime_checkable
+class _HasEnvelope(Protocol):
+    """Matches Countermand's own payload codec, which is in a higher layer and so can't be imported here."""
+
+    @property
+    def envelope(self) -> EnvelopeCodec: ...
+
+
+def envelope_of(client: Client) -> EnvelopeCodec:
+    """Return an envelope for records that has the client's payload keys, or no keys if the client has none."""
+    codec = client.data_converter.payload_codec
+    envelope = codec.envelope if isinstance(codec, _HasEnvelope) else EnvelopeCodec()
+    return replace(envelope, max_bytes=_MAX_BYTES)
+
+
+def location_of(kind: str, tenant: str, user: str | None, saga_id: str, execution: str) -> StorageLocation:
+    """Return the location to which the envelope of a record's list item or body is bound.
+
+    The location includes the tenant and the user. So if their columns are changed, the record no longer opens.
+    """
+    return StorageLocation(tenant, kind, (user, saga_id, execution))
+
+
+async def seal(client: Client, value: BaseModel, location: StorageLocation) -> bytes:
+    """Serialize and encrypt a record's list item or body."""
+    # Skip the converter's external storage: it would move a large record to a folder that expires with the histories.
+    payloads = client.data_converter.payload_converter.to_payloads([value])
+    if codec := _users_codec(client):
+        payloads = await codec.encode(payloads)
+    return envelope_of(client).seal(Payloads(payloads=payloads).SerializeToString(), location)
+
+
+async def unseal(client: Client, stored: bytes, location: StorageLocation, model: type[ModelT]) -> ModelT:
+    """Reverse ``seal``. Raises ``AuditError`` if the value was changed or moved, or needs another key."""
+    try:
+        serialized = envelope_of(client).open(stored, location)
+    except UndecodableValue as error:
+        raise AuditError(f"{error}; 'countermand audit verify' checks all records") from error
+
+    payloads = list(Payloads.FromString(serialized).payloads)
+    if codec := _users_codec(client):
+        payloads = await codec.decode(payloads)
+    (value,) = client.data_converter.payload_converter.from_payloads(payloads, [model])
+    return value
+
+
+def _users_codec(client: Client) -> PayloadCodec | None:
+    """Return the client's payload codec, unless that is Countermand's, whose keys the envelope already has."""
+    codec = client.data_converter.payload_codec
+    return None if isinstance(codec, _HasEnvelope) else codec

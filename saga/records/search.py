@@ -1,0 +1,262 @@
+"""The item that describes a saga in a list, and the filters by which sagas are searched.
+
+A saga that called ``book_hotel(city="Oslo")`` and got the booking id ``bk_7`` has the summary "Book hotel: Oslo". An
+operator can find it by the tool or by the id, because each becomes a search term: a hash of "tool book_hotel" or of
+"id bk_7". A search hashes its filters in the same way, so the index needs no provider's id in plain text.
+"""
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import islice
+
+from pydantic import AwareDatetime, Field, JsonValue, ValidationError
+
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.exception_formatting import as_title
+from countermand.saga.model.masking import masked
+from countermand.saga.model.policy import Money, in_major_units
+from countermand.saga.model.reports import LASTING, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import CallOutcome, FrozenModel
+
+_PLACEHOLDER = re.compile(r"\{(\w+)\}")
+"""A field's name in the summary that a tool declares, such as ``{city}``."""
+
+_LONGEST_SUMMARY = 200
+_LONGEST_VALUE = 60
+_VALUES_PER_CALL = 3
+_MAX_TERMS = 1_000
+
+
+class SearchableContents(FrozenModel):
+    """A saga's summary text, the money that it moved or held, and the search terms of its tools and ids."""
+
+    summary: str
+    money: tuple[str, ...]
+    terms: frozenset[str]
+
+
+class SagaListItem(SearchableContents):
+    """A saga in a list."""
+
+    id: str
+    user: str | None
+    state: SagaState
+    cause: RollbackCause | None
+    started: datetime
+
+
+class SagaFilters(FrozenModel):
+    """The criteria that select sagas, for a list or for a revocation. ``Selection`` describes each field."""
+
+    user: str | None = Field(default=None, min_length=1, max_length=256, pattern=r"^[^\x00]*$")
+    thread: str | None = Field(default=None, min_length=1, max_length=2048)
+    batch: str | None = Field(default=None, min_length=1, max_length=256)
+    tool: str | None = Field(default=None, min_length=1, max_length=256)
+    build: str | None = Field(default=None, min_length=1, max_length=256)
+    id: str | None = Field(default=None, min_length=1, max_length=2048)
+    task_queue: str | None = Field(default=None, min_length=1, max_length=1000)
+    since: AwareDatetime | None = None
+    until: AwareDatetime | None = None
+
+    @property
+    def terms(self) -> list[str]:
+        """The search terms that a saga must have, the most selective first."""
+        values_by_kind = {
+            "id": self.id,
+            "thread": self.thread,
+            "batch": self.batch,
+            "build": self.build,
+            "tool": self.tool,
+            "queue": self.task_queue,
+        }
+        return [term(kind, value) for kind, value in values_by_kind.items() if value]
+
+
+class SagaQuery(SagaFilters):
+    """Which sagas to list, the newest first. A page continues after the item with ``after`` and ``after_id``."""
+
+    state: SagaState | None = None
+    after: AwareDatetime | None = None
+    after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
+    limit: int = Field(default=25, ge=1, le=100)
+
+    def covers(self, started: datetime, saga_id: str) -> bool:
+        """Whether a saga started within the dates, and belongs to this page or a later one."""
+        if self.since is not None and started < self.since:
+            return False
+        if self.until is not None and started >= self.until:
+            return False
+        # The list runs from new to old. Ids order the sagas that started at the same time.
+        return self.after is None or (started, saga_id) < (self.after, self.after_id)
+
+
+def term(kind: str, value: str) -> str:
+    """Hash a tool name or an id into a search term, so that the index does not show the providers' ids."""
+    return hashlib.sha256(f"{kind} {value}".encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def contents_of(
+    saga_id: str,
+    state: SagaState,
+    steps: Sequence[RecordedStep],
+    tools: Toolset,
+    *,
+    labels: Mapping[str, str] | None = None,
+) -> SearchableContents:
+    """Build a saga's summary, amounts and search terms from its steps with effects.
+
+    ``labels`` adds search terms by their kind, as in ``{"build": "v7"}``.
+    """
+    terms = _search_terms(saga_id, steps, tools, labels or {})
+
+    # An open, committed or kept saga shows only what is in effect. Any other shows what it attempted.
+    shown = steps
+    if state is SagaState.OPEN or state in LASTING:
+        shown = [step for step in steps if not _was_refused_or_undone(step)]
+
+    money = tuple(in_major_units(amount, currency) for currency, amount in net_amounts(shown, tools).items())
+    summary = masked(_summary(shown, tools))[:_LONGEST_SUMMARY]
+    return SearchableContents(summary=summary, money=money, terms=terms)
+
+
+def _was_refused_or_undone(step: RecordedStep) -> bool:
+    return step.outcome is CallOutcome.REFUSED or step.compensation is not CompensationStatus.NONE
+
+
+def _search_terms(
+    saga_id: str, steps: Sequence[RecordedStep], tools: Toolset, labels: Mapping[str, str]
+) -> frozenset[str]:
+    """Return the terms that find a saga: its origin, its labels, its tools, and the ids in its calls.
+
+    Beyond ``_MAX_TERMS``, the last in that order are dropped.
+    """
+    searchable = [("id", saga_id)]
+    session = steps[0].call.session if steps else None
+    if session:
+        searchable.append(("thread", session))
+    elif "/" in saga_id:
+        # Such an id begins with the name of a conversation or of a batch, and this saga has no conversation.
+        searchable.append(("batch", saga_id.partition("/")[0]))
+    searchable += labels.items()
+    searchable = [(kind, value) for kind, value in searchable if value]
+
+    searchable += [("tool", step.tool) for step in steps]
+    for step in steps:
+        ids = ids_in([step.args, step.result], _declared_id_fields(step, tools))
+        searchable += [("id", id_) for id_ in ids]
+
+    distinct = list(dict.fromkeys(searchable))
+    return frozenset(term(kind, value) for kind, value in distinct[:_MAX_TERMS])
+
+
+def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
+    """Return the arguments and result fields that a step's tool declares to be ids."""
+    tool = tools.find(step.tool)
+    if tool is None:
+        return set()
+    kinds_by_field = {**tool.trust.argument_ids, **tool.trust.result_ids}
+    return {field for field, kind in kinds_by_field.items() if kind}
+
+
+def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
+    """Return the amount that a step held, captured or refunded; None unless its tool declares that it moves money."""
+    tool = tools.find(step.tool)
+    if tool is None or not tool.monitoring.money or not step.result:
+        return None
+    try:
+        return Money.model_validate(step.result.get(tool.money_fields[0]))
+    except ValidationError:
+        # The result was too large to record, or is from a release in which the tool had other fields.
+        return None
+
+
+def net_amounts(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, int]:
+    """Return the net amount per currency, in minor units: captures minus refunds. Undos are not subtracted.
+
+    Holds count only if nothing was captured, because a capture takes money that a hold has already counted.
+    """
+    moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
+    for step in steps:
+        amount = amount_of(step, tools)
+        if amount is None:
+            continue
+        if move := tools.named(step.tool).monitoring.money:
+            moved[move][amount.currency] += amount.amount
+
+    total = moved["capture"] or moved["hold"]
+    total.subtract(moved["refund"])
+    return dict(sorted(total.items()))
+
+
+def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
+    """Join the summaries that the steps' tools declare. If there are none, describe each call by its arguments."""
+    parts: list[str] = []
+    for step in steps:
+        declared = _declared_summary(step, tools)
+        if declared is not None:
+            parts.append(declared)
+    if not parts:
+        parts = [_default_summary(step) for step in steps]
+    return " · ".join(dict.fromkeys(parts))
+
+
+def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
+    """Fill in a tool's template, such as "Flight to {city}", from a step's arguments and result."""
+    tool = tools.find(step.tool)
+    if tool is None or not tool.monitoring.summary:
+        return None
+
+    template = tool.monitoring.summary
+    values = {**step.args, **(step.result or {})}
+    if any(name not in values for name in _PLACEHOLDER.findall(template)):
+        # The template names a field of the result, and a call that failed has no result.
+        return None
+    return _PLACEHOLDER.sub(lambda placeholder: str(values[placeholder[1]]), template)
+
+
+def _default_summary(step: RecordedStep) -> str:
+    """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2"."""
+    values = [*islice(_short_values(step.args), _VALUES_PER_CALL)]
+    title = as_title(step.tool)
+    if not values:
+        return title
+    return f"{title}: {', '.join(values)}"
+
+
+def _short_values(value: JsonValue) -> Iterator[str]:
+    """Yield the short texts and the numbers at any depth of some arguments, except for ids."""
+    if isinstance(value, dict):
+        for name, item in value.items():
+            if not _is_named_like_id(name):
+                yield from _short_values(item)
+    elif isinstance(value, list):
+        for item in value:
+            yield from _short_values(item)
+    # Not ``isinstance``, for which a bool is an int.
+    elif type(value) in {str, int, float} and len(str(value)) <= _LONGEST_VALUE:
+        yield str(value)
+
+
+def _is_named_like_id(field: str) -> bool:
+    # An ARN is the id of a resource at AWS.
+    return field == "id" or field.endswith("_arn") or kind_of(field) is not None
+
+
+def ids_in(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
+    """Yield the ids at any depth of a JSON value: the fields that are ``declared`` to be ids, or are named like ids.
+
+    ``field`` is the name under which ``value`` itself is stored.
+    """
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from ids_in(item, declared, name)
+    elif isinstance(value, list):
+        for item in value:
+            yield from ids_in(item, declared, field)
+    elif value is not None and (field in declared or _is_named_like_id(field)):
+        yield str(value)

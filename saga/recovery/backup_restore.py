@@ -1,0 +1,355 @@
+"""After a restore: stop everything that was under way in the backup, and hold its sagas for an operator.
+
+Say a backup is taken at noon, while an order has charged a card. At 12:01 the order ships and commits. After a restore,
+Temporal shows the order open again: continuing it could ship twice, and undoing it would refund a shipped order. What
+a workflow did after the backup is unknown, so an operator has to decide.
+
+Nothing here needs a worker or the code of a tool, and every part can be repeated.
+
+A held saga's steps go to its residuals workflow, which runs no undo until an operator decides.
+"""
+
+import asyncio
+import re
+import uuid
+from collections.abc import Collection
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any
+
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.common import WorkflowIDConflictPolicy
+from temporalio.service import RPCError
+
+from countermand.saga.audit.entries import SagaAuditEntries
+from countermand.saga.audit.log import AuditLog
+from countermand.saga.execution.residuals_workflow import ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.size_limits import slim
+from countermand.saga.history.restore_markers import RESTORED, STOPPED, after_backup, held_for_operator
+from countermand.saga.history.runs import (
+    ClosedSaga,
+    all_steps,
+    describe_workflow,
+    inherited_options,
+    read_closed,
+    read_closed_since,
+    read_execution,
+)
+from countermand.saga.history.steps import RecordedStep, decode
+from countermand.saga.history.temporal_queries import (
+    SAGA_STATE,
+    StoredData,
+    bounded_gather,
+    if_found,
+    initial_state,
+    owner_in,
+)
+from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
+from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, saga_id_of
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaState
+from countermand.saga.model.types import ANONYMOUS, FrozenModel, SagaOptions, StepContext
+from countermand.saga.records.store import append_closed, records_of
+from countermand.saga.recovery.janitor import LEFT_UNFINISHED, scheduled_appends
+from countermand.saga.recovery.saga_reader import workflows_of
+from countermand.saga.recovery.terminated_saga import RecoveryAction, decide_recovery, read_snapshot
+
+_RUNNING = WorkflowExecutionStatus.RUNNING
+_ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+
+_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "BatchWorkflow")
+"""The workflows that start sagas."""
+
+_UNDER_WAY = (
+    "ExecutionStatus = 'Running' AND (SagaState IN ('open', 'compensating', 'needs_attention') "
+    f"OR WorkflowType IN {(*_STARTERS, PLANNED_SAGA, 'UndoSaga', 'ResidualsWorkflow')} "
+    f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
+)
+
+_DELIVERY_ID = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
+"""Matches the id of a workflow that delivers a late result or a completion, and captures its saga's id."""
+
+_APPEND_ARGUMENTS: list[Any] = [SagaAuditEntries, ClosedSaga | None]
+
+_WORKER_TIMEOUT_SECONDS = 3
+"""Seconds to wait for a worker to take a test task."""
+
+_LISTED_WITHIN = 1.5
+"""Seconds until Temporal lists a workflow that was started just before the backup, or before its parent was stopped."""
+
+_CHECKED_SAGAS = 500
+_CHECKED_AT_START = 20
+"""How many open sagas ``doctor``, and a worker that starts, compare with their records. One that differs is enough."""
+
+
+class PostRestoreReport(FrozenModel):
+    """The ids of the sagas that wait for an operator, and of the conversations and batches that were stopped."""
+
+    sagas: tuple[str, ...]
+    stopped: tuple[str, ...]
+
+
+async def check_no_workers(client: Client, task_queue: str) -> None:
+    """Raise ``CountermandError`` if a worker serves this queue, or that of a workflow under way.
+
+    Temporal still lists a worker for minutes after it has stopped, so this sends each queue a no-op task instead.
+    """
+    busy_queues = {run.task_queue async for run in client.list_workflows(_UNDER_WAY)}
+    queues = sorted({task_queue, *busy_queues})
+    tasks = [
+        await client.start_workflow(
+            StoredData.run,
+            None,
+            id=f"countermand/anyone/{uuid.uuid4().hex}",
+            task_queue=queue,
+            execution_timeout=timedelta(minutes=5),
+        )
+        for queue in queues
+    ]
+    await asyncio.sleep(_WORKER_TIMEOUT_SECONDS)
+    for task in tasks:
+        await if_found(task.terminate())
+
+    for queue, task in zip(queues, tasks, strict=True):
+        async for event in task.fetch_history_events():
+            # Only a workflow task that a worker has taken has an identity.
+            if worker := event.workflow_task_started_event_attributes.identity:
+                raise CountermandError(
+                    f"process {worker} still serves the task queue {queue!r}: stop all workers and applications, "
+                    "then run this again"
+                )
+
+
+async def hold_everything(client: Client) -> PostRestoreReport:
+    """Hold every unfinished saga for an operator, and terminate the workflows that could start sagas or effects.
+
+    Temporal lists a new workflow only after a delay, so this repeats until a round finds nothing left to do.
+    """
+    held: set[str] = set()
+    stopped: set[str] = set()
+    while True:
+        await asyncio.sleep(_LISTED_WITHIN)
+        runs = await _unfinished_workflows(client)
+        active = _those_that_may_act(runs)
+        starters = {run.id for run in active if run.workflow_type in _STARTERS}
+        others = {run.id for run in active} - starters
+
+        closed_sagas = {saga_id_of(run.id) for run in runs if run.status is not _RUNNING}
+        lost_sagas = await _in_need_of_recovery(client, [*(closed_sagas - held)])
+        active_sagas = {_saga_of(workflow_id) for workflow_id in others}
+        to_hold = (lost_sagas | active_sagas) - held
+        # Holding a saga replaces its residuals workflow, and the new one must keep running.
+        to_stop = {workflow_id for workflow_id in others if not workflow_id.startswith(RESIDUALS)}
+
+        await bounded_gather(partial(_stop, client), starters)
+        await bounded_gather(partial(_hold, client), to_hold)
+        # A saga is stopped only after it is held, or the janitor could undo it.
+        await bounded_gather(partial(_stop, client), to_stop)
+
+        if not (starters or to_hold or to_stop):
+            return PostRestoreReport(sagas=tuple(sorted(held)), stopped=tuple(sorted(stopped)))
+        held.update(to_hold)
+        stopped.update(starters)
+
+
+async def _unfinished_workflows(client: Client) -> list[WorkflowExecutionDescription]:
+    """Describe the workflows that are under way, and the closed workflows whose saga may not have ended."""
+    listed = {run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")}
+    described = await bounded_gather(partial(describe_workflow, client), listed)
+    return [run for run in described if run]
+
+
+async def _in_need_of_recovery(client: Client, saga_ids: list[str]) -> set[str]:
+    """Select the sagas for which the janitor would start something."""
+    snapshots = await bounded_gather(partial(read_snapshot, client), saga_ids)
+    return {
+        saga_id
+        for saga_id, snapshot in zip(saga_ids, snapshots, strict=True)
+        if decide_recovery(snapshot) is not RecoveryAction.NONE
+    }
+
+
+def _those_that_may_act(runs: Collection[WorkflowExecutionDescription]) -> list[WorkflowExecutionDescription]:
+    """Select the workflows that could cause an effect or an undo by themselves."""
+    # A saga may stay open between two turns of its conversation. The id of a turn is ``<session>/<name>``.
+    open_turns = [run for run in runs if run.workflow_type == "GraphTurn" and _may_act(run)]
+    sessions_in_saga = {turn.id.rpartition("/")[0] for turn in open_turns}
+    return [run for run in runs if _may_act(run, sessions_in_saga)]
+
+
+def _may_act(run: WorkflowExecutionDescription, sessions_in_saga: Collection[str] = ()) -> bool:
+    """Whether a workflow could cause an effect or an undo by itself. An idle conversation between two sagas can't."""
+    if run.status is not _RUNNING:
+        return False
+    if run.workflow_type == "ChatSession" and run.id not in sessions_in_saga:
+        now = run.raw_description
+        # The conversation is running a turn, or has a message that no worker has handled yet.
+        return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
+    # A workflow whose saga has ended only has its audit entries left to write.
+    return run.typed_search_attributes.get(SAGA_STATE) not in _ENDED
+
+
+def _saga_of(workflow_id: str) -> str:
+    """Like ``saga_id_of``, but also for a workflow that delivers a late result or a completion."""
+    if delivery := _DELIVERY_ID.match(workflow_id):
+        return delivery[1]
+    return saga_id_of(workflow_id)
+
+
+async def _stop(client: Client, workflow_id: str) -> None:
+    await if_found(client.get_workflow_handle(workflow_id).terminate(reason=STOPPED))
+
+
+async def _hold(client: Client, saga_id: str) -> None:
+    """Hold a saga for an operator: start its residuals workflow with all known steps, replacing a running one."""
+    workflows = await workflows_of(client, saga_id)
+    if not workflows:
+        return
+    execution = await read_execution(client, saga_id) or ""
+    recorded = await all_steps(client, saga_id)
+    closed = await read_closed(client, saga_id, execution)
+    handed_over: list[RecordedStep] = []
+    # That workflow is about to be replaced. It may have received steps, such as a late effect, that are nowhere else.
+    if workflows[-1].id.startswith(RESIDUALS):
+        handed_over = await _handed_over(client, workflows[-1].id, recorded)
+
+    if recorded:
+        first_call = recorded[0].call
+    else:
+        # The saga had made no call in the backup, but may have since. The placeholder needs only its ids and its owner.
+        owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
+        first_call = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
+    placeholder = after_backup(first_call)
+
+    # If only Temporal was restored, the record has steps that the history lacks. For a step that is in
+    # several of these lists, the last list wins.
+    from_record = closed.steps if closed else ()
+    by_identity = {_identity(step): step for step in (*from_record, *recorded, *handed_over, placeholder)}
+    steps = sorted(by_identity.values(), key=lambda step: step.no)
+
+    start = ResidualsInput(
+        saga_id=saga_id,
+        cause=_cause_of_hold(workflows, closed),
+        steps=slim(map(held_for_operator, steps)),
+        options=await inherited_options(client, saga_id, SagaOptions()),
+    )
+    attributes = initial_state(saga_id, start.options, placeholder.call.principal, SagaState.NEEDS_ATTENTION)
+    await client.start_workflow(
+        ResidualsWorkflow.run,
+        start,
+        id=f"{RESIDUALS}{saga_id}",
+        task_queue=workflows[0].task_queue,
+        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
+        search_attributes=attributes,
+        memo={RESTORED: True},
+    )
+
+
+def _identity(step: RecordedStep) -> tuple[str, str]:
+    """A step's key and its tool. After a reset, two tools may have had the same key."""
+    return step.call.step_key, step.tool
+
+
+def _cause_of_hold(workflows: list[WorkflowExecutionDescription], closed: ClosedSaga | None) -> RollbackCause:
+    """Tell the operator which state a saga had in the backup, and which state its record has."""
+    # If the saga was held before, the workflow that held it does not show the state in the backup.
+    from_backup = [run for run in workflows if RESTORED not in run.raw_info.memo.fields] or workflows
+    state = from_backup[-1].typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
+    message = f"a backup was restored in which it was {state}"
+    if closed:
+        message += f"; its record says {closed.state}"
+    return RollbackCause(kind=CauseKind.RESTORED, message=f"{message}: what it did afterwards is unknown")
+
+
+async def _handed_over(client: Client, workflow_id: str, recorded: Collection[RecordedStep]) -> list[RecordedStep]:
+    """Return the steps that a residuals workflow received, oldest first.
+
+    A step whose undo has begun since is left out, because its ``recorded`` version is newer.
+    """
+    undo_starts = {_identity(step): step.undo_started for step in recorded}
+    steps: list[RecordedStep] = []
+    async for event in client.get_workflow_handle(workflow_id).fetch_history_events():
+        for step in await _steps_received_in(client, event):
+            undo_started = undo_starts.get(_identity(step))
+            if undo_started is None or undo_started < event.event_time.ToDatetime(UTC):
+                steps.append(step)
+    return steps
+
+
+async def _steps_received_in(client: Client, event: HistoryEvent) -> Collection[RecordedStep]:
+    """The steps that an event gave to a residuals workflow: as the workflow's input, or by a signal."""
+    started = event.workflow_execution_started_event_attributes
+    if started.HasField("input"):
+        start = await decode(client.data_converter, started.input, ResidualsInput)
+        return start.steps
+    signal = event.workflow_execution_signaled_event_attributes
+    if signal.signal_name == "countermand.reopen":
+        return await decode(client.data_converter, signal.input, list[RecordedStep])
+    return ()
+
+
+async def append_lost(client: Client, log: AuditLog) -> int:
+    """Append what Temporal still has of the sagas that a restored log lacks, with their records and their claims.
+
+    Returns the number of those sagas. The log ignores entries that it has, so this can be repeated.
+    """
+    runs = [run async for run in client.list_workflows("SagaState IS NOT NULL")]
+    appended: set[str] = set()
+    began = datetime.now(UTC)
+    for run in sorted(runs, key=lambda run: run.start_time):
+        record = await read_closed(client, saga_id_of(run.id))
+        is_up_to_date = record is not None and record.state == run.typed_search_attributes.get(SAGA_STATE)
+        if is_up_to_date:
+            continue
+        async for payloads in scheduled_appends(client, run):
+            entries, closed = await client.data_converter.decode(payloads, _APPEND_ARGUMENTS)
+            build = await _build_of(client, run)
+            receipt = await append_closed(client, log, entries, closed, task_queue=run.task_queue, build=build)
+            # For entries that the log had already, the receipt is the old one.
+            if receipt.time >= began:
+                appended.add(receipt.saga)
+    return len(appended)
+
+
+async def _build_of(client: Client, run: WorkflowExecution) -> str:
+    described = await client.get_workflow_handle(run.id, run_id=run.run_id).describe()
+    return described.raw_info.versioning_info.deployment_version.build_id
+
+
+# Notices a restore that was not declared.
+
+
+async def check_not_restored(client: Client) -> None:
+    """Raise ``CountermandError`` if the database or Temporal has gone back in time. Call it before workers start.
+
+    A worker would continue the sagas that are open in the backup, or undo them, although they may have committed.
+    """
+    await records_of(client).check_current()
+    try:
+        behind = await behind_their_records(client, limit=_CHECKED_AT_START)
+    except RPCError:
+        # A worker may start before the namespace has its search attributes. Each undo checks its record again.
+        return
+    if behind:
+        raise CountermandError(
+            f"Temporal has gone back in time, since saga {behind[0]} is open there and closed in its record: "
+            f"{DECLARE_RESTORE}"
+        )
+
+
+async def behind_their_records(client: Client, *, limit: int = _CHECKED_SAGAS) -> list[str]:
+    """Sagas that are open in Temporal although their record is closed, which only a restore of Temporal explains."""
+
+    async def is_behind(run: WorkflowExecution) -> bool:
+        execution = await read_execution(client, run.id, run.run_id)
+        if execution is None or await read_closed_since(client, run.id, execution, run.run_id) is None:
+            return False
+        # The saga may have closed since it was listed.
+        now = await describe_workflow(client, run.id, run.run_id)
+        return now is not None and now.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
+
+    query = "ExecutionStatus = 'Running' AND SagaState = 'open'"
+    runs = [run async for run in client.list_workflows(query, limit=limit)]
+    answers = await bounded_gather(is_behind, runs)
+    return [run.id for run, behind in zip(runs, answers, strict=True) if behind]

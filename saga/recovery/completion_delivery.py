@@ -1,0 +1,419 @@
+"""Delivers completions, which may come early, twice, out of order or late, and also while no worker runs.
+
+A completion is a provider's report that a pending call or undo has ended. Say a bank accepts a transfer, and its
+webhook reports the result an hour later. ``complete`` starts a ``CompletionDelivery`` workflow, so that Temporal keeps
+the report whatever happens next. What the delivery does depends on the step:
+
+- The step waits for the report: it gets it (``applied``).
+- The step is busy, or no worker runs: the delivery is retried (``queued``).
+- The step has ended, and the report changes nothing (``ignored``).
+- The saga was rolled back, but the transfer took effect: the residuals workflow now undoes it (``reopened``).
+
+A step's ``compensation`` is the state of its undo. Its ``call.reference`` is the provider's id for the call, and is set
+only if the call has been pending.
+"""
+
+import asyncio
+import json
+import uuid
+from contextlib import suppress
+from datetime import timedelta
+from typing import Literal
+
+from temporalio import activity, workflow
+from temporalio.client import Client, WorkflowFailureError, WorkflowUpdateFailedError
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
+
+from countermand.saga.audit.chain import AuditSigner
+from countermand.saga.audit.entries import digest
+from countermand.saga.audit.signatures import sign
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.ledger import (
+    INVALID,
+    NOT_AWAITED,
+    NOT_YET,
+    check_reference,
+    check_signature,
+)
+from countermand.saga.execution.residuals_workflow import ResidualsInput
+from countermand.saga.execution.results import result_payload
+from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted
+from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE
+from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.idempotency_keys import ParsedKey
+from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
+from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
+from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
+from countermand.saga.model.serialization import EXACT_VALUE
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions
+from countermand.saga.pipeline.attempts import LateResult
+from countermand.saga.recovery.residuals_client import hold
+from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga
+
+DeliveryStatus = Literal["applied", "queued", "ignored", "reopened"]
+
+_WORKER_TIMEOUT = timedelta(seconds=15)
+_SHORT_RETRY_POLICY = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=4)
+_UNLIMITED_RETRY_POLICY = RetryPolicy(
+    initial_interval=timedelta(milliseconds=500), maximum_interval=timedelta(minutes=1)
+)
+
+_LISTING_PAUSES = (0, 0.1, 0.4, 1.5, 3)
+"""Seconds before each search for a key's saga. A webhook may arrive before Temporal lists a new workflow."""
+
+
+class InvalidCompletion(CountermandError):
+    """The completion does not fit any step, or is not signed; nothing was changed."""
+
+
+async def complete(client: Client, completion: StepCompletion, signer: AuditSigner | None = None) -> DeliveryStatus:
+    """Report how a pending call or undo has ended. Repeating it returns the same status.
+
+    Args:
+        client: Connected with ``CountermandPlugin``; it needs no tools.
+        completion: Which call or undo has ended, and how.
+        signer: Signs the completion, for a saga with ``SagaOptions.approver``.
+
+    Returns:
+        ``applied``: the step waited for it. ``queued``: it is stored until the step, or a worker, is ready.
+        ``ignored``: the step had ended before. ``reopened``: it contradicts a rollback, which now continues.
+
+    Raises:
+        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
+    """
+    saga, step = await _find_step(client, completion)
+    completion = completion.model_copy(update={"saga_id": saga.id})
+    if signer is not None:
+        completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
+    handle = client.get_workflow_handle_for(CompletionDelivery.run, _delivery_id(completion, step))
+    # If this completion was delivered before, that workflow has its status. Only a failed one is started again.
+    with suppress(WorkflowAlreadyStartedError):
+        await client.start_workflow(
+            CompletionDelivery.run,
+            completion,
+            id=handle.id,
+            task_queue=saga.task_queue,
+            id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
+        )
+    try:
+        return await asyncio.wait_for(handle.result(), _WORKER_TIMEOUT.total_seconds())
+    except TimeoutError:
+        return "queued"
+    except WorkflowFailureError as error:
+        raise InvalidCompletion(getattr(error.cause, "message", str(error.cause))) from error
+
+
+def _delivery_id(completion: StepCompletion, step: RecordedStep) -> str:
+    """The id of a completion's workflow. A repeat has the same id, and so gets the first status."""
+    # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
+    is_hint = completion.status == "changed"
+    name = uuid.uuid4().hex if is_hint else digest(completion.model_dump(mode="json"))[-32:]
+    return f"{COMPLETION}{step.call.step_id}/{name}"
+
+
+@workflow.defn(name="CompletionDelivery")
+class CompletionDelivery:
+    """Delivers a completion. It returns quickly, since the provider may not answer the pending call until it does."""
+
+    @workflow.run
+    async def run(self, completion: StepCompletion) -> DeliveryStatus:
+        """Deliver the completion now, or start a child workflow that retries until the step is ready."""
+        info = workflow.info()
+        is_retrying_child = info.parent is not None
+        try:
+            return await workflow.execute_activity(
+                deliver_completion,
+                completion,
+                start_to_close_timeout=timedelta(minutes=1),
+                heartbeat_timeout=HEARTBEAT_TIMEOUT,
+                retry_policy=_UNLIMITED_RETRY_POLICY if is_retrying_child else _SHORT_RETRY_POLICY,
+            )
+        except ActivityError as error:
+            if isinstance(error.cause, ApplicationError) and error.cause.non_retryable:
+                # The completion is invalid. ``complete`` shows this error's message to its caller.
+                raise error.cause from None
+            if is_retrying_child:
+                raise
+
+        await workflow.start_child_workflow(
+            CompletionDelivery.run,
+            completion,
+            id=f"{info.workflow_id}/later",
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        )
+        return "queued"
+
+
+@activity.defn(name="deliver_completion")
+async def deliver_completion(completion: StepCompletion) -> DeliveryStatus:
+    """Check a completion, and act on it. It fails, and so is retried, while its step is busy."""
+    try:
+        async with heartbeats():
+            return await _deliver(activity.client(), completion)
+    except InvalidCompletion as error:
+        raise ApplicationError(str(error), non_retryable=True, category=ApplicationErrorCategory.BENIGN) from None
+
+
+async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus:
+    """Give a completion to the step that waits for it. If none does, correct the ended step if that is necessary."""
+    saga, step = await _find_step(client, completion)
+    options = await inherited_options(client, saga.id, SagaOptions())
+    check_signature(completion, options.approver)
+    tool = served_tools().named(step.tool)
+    delivery = ValidatedCompletion(completion=completion, result=_validated(tool, completion.result))
+
+    if await _offer(client, delivery):
+        return "applied"
+    if completion.status == "changed":
+        # A hint has no outcome with which to correct a step.
+        return "ignored"
+    return await _correct_ended_step(client, tool, delivery)
+
+
+async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: ValidatedCompletion) -> DeliveryStatus:
+    """Act on a completion that no workflow waits for. If it contradicts the saga's rollback, reopen its step."""
+    completion = delivery.completion
+    # The step is read again, because it may have ended while the completion was offered.
+    saga, step = await _find_step(client, completion)
+    # The saga knew that the call was done, and so has kept or undone it. A read has no effect to correct.
+    call_needs_no_correction = step.outcome is CallOutcome.DONE or tool.effect is EffectKind.READ
+    if call_needs_no_correction and not completion.undo:
+        return "ignored"
+    # The saga's workflow was terminated, and its recovery has not begun. That may yet undo the step.
+    awaits_recovery = saga.state in UNFINISHED and saga.residuals is None
+    if saga.running or awaits_recovery:
+        raise _not_yet()
+
+    corrected = _after_undo(step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
+    if corrected is None:
+        return "ignored"
+    what_happened = completion.failure or "it had its effect late"
+    await reopen_step(client, saga, corrected, f"{step.tool}: {what_happened}")
+    return "reopened"
+
+
+async def _find_step(client: Client, completion: StepCompletion) -> tuple[RecordedSaga, RecordedStep]:
+    """Read the saga and the step that a completion is about. Raises ``InvalidCompletion``."""
+    key = step_of(completion)
+    known_id = completion.saga_id or key.saga_id
+    for saga_id in [known_id] if known_id else await _saga_ids_of(client, key):
+        saga = await read_recorded_saga(client, saga_id)
+        steps = saga.steps if saga else ()
+        step = next((step for step in steps if step.call.step_key == key.call_key), None)
+        if saga is None or step is None:
+            continue
+        if completion.undo and step.compensation is CompensationStatus.NONE:
+            raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
+        return saga, step
+    raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
+
+
+async def _saga_ids_of(client: Client, key: ParsedKey) -> set[str]:
+    """Find the sagas that a key may belong to: in Temporal, or after its retention in the records."""
+    query = f"{SAGA_DIGEST.name} = {quoted(key.saga_digest)}"
+    records = closed_sagas_of(client)
+    for pause in _LISTING_PAUSES:
+        await asyncio.sleep(pause)
+        found = {saga_id_of(run.id) async for run in client.list_workflows(query)}
+        if not found and records and pause == 0:
+            found = set(filter(key.is_of, await records.ids_with_execution(key.execution)))
+        if found:
+            return found
+    return set()
+
+
+def _validated(tool: ToolSpec, result: JsonObject | None) -> JsonObject | None:
+    """Return a reported result as a step would record it. Raises ``InvalidCompletion`` if it does not fit the tool."""
+    if result is None:
+        return None
+    try:
+        value = tool.result.model_validate_json(json.dumps(result), by_name=True)
+        if tool.restore is not None:
+            # This converts the result to the type that the tool's function returns, and raises if it does not fit.
+            tool.restore(value)
+        return result_payload(tool, value)
+    except (ValueError, ToolError) as error:
+        raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
+
+
+async def _offer(client: Client, delivery: ValidatedCompletion) -> bool:
+    """Send a completion to each of the saga's workflows in start order; return True once one accepts it."""
+    for workflow_id in workflow_ids_of(delivery.completion.saga_id):
+        handle = client.get_workflow_handle(workflow_id)
+        try:
+            if await if_found(handle.execute_update(COMPLETE, delivery)):
+                return True
+        except WorkflowUpdateFailedError as error:
+            rejection = error.cause if isinstance(error.cause, ApplicationError) else _not_yet()
+            if rejection.type == NOT_AWAITED:
+                # A later workflow may have taken the step over.
+                continue
+            if rejection.type == INVALID:
+                raise InvalidCompletion(rejection.message) from None
+            raise _not_yet() from None
+    return False
+
+
+def _not_yet() -> ApplicationError:
+    """The error that makes Temporal retry the delivery."""
+    return ApplicationError("its step is busy", type=NOT_YET, category=ApplicationErrorCategory.BENIGN)
+
+
+def _after_undo(step: RecordedStep, completion: StepCompletion) -> RecordedStep | None:
+    """Return the step with its undo marked failed, if a done undo (a refund, say) is reported failed; else None."""
+    if not completion.failure or step.compensation is not CompensationStatus.DONE:
+        return None
+    changes = {
+        "compensation": CompensationStatus.FAILED,
+        # This gives the next undo a new key. Under the old key, the provider would repeat its old response.
+        "failed_undo": step.undo_ended,
+        "message": completion.failure,
+        # Only the undo has failed, so the step is not rechecked for a late request of its call.
+        "check": None,
+        "stray_attempt": False,
+    }
+    return step.model_copy(update=changes)
+
+
+def _after_call(
+    saga: RecordedSaga, step: RecordedStep, tool: ToolSpec, delivery: ValidatedCompletion
+) -> RecordedStep | None:
+    """Return the step corrected by a completion that came after the saga gave up the call; None if nothing changes."""
+    check_reference(delivery.completion, step.call.reference)
+    if step.outcome is CallOutcome.REFUSED and step.call.reference is None:
+        raise InvalidCompletion(f"step {step.no} of {saga.id} was refused, and has never been pending")
+    if delivery.result is None:
+        # A call that is done has a result, so the provider reports that this call has failed.
+        return _after_failed_call(saga, step, tool)
+
+    if tool.fenced and step.compensation is not CompensationStatus.NONE:
+        # A ``fenced`` tool's provider rejects a call that arrives after its undo, so the undo covers this effect.
+        return None
+    undo_follows_probe = not tool.undoes_without_result(step.call)
+    if undo_follows_probe and step.compensation in {CompensationStatus.DONE, CompensationStatus.PENDING}:
+        # This undo acts on what the probe finds. So it has undone, or is undoing, the very effect that is reported.
+        return None
+    return landed(step, tool, delivery.result)
+
+
+def _after_failed_call(saga: RecordedSaga, step: RecordedStep, tool: ToolSpec) -> RecordedStep | None:
+    """Return the step as refused, if it is a residual only because its call's outcome was unknown; otherwise None."""
+    has_open_residuals = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+    if not has_open_residuals:
+        return None
+    if tool.undoes_without_result(step.call) or step.compensation is CompensationStatus.DONE:
+        # The undo does not depend on the call's outcome, or is done already.
+        return None
+    changes = {"outcome": CallOutcome.REFUSED, "compensation": CompensationStatus.NOOP, "stray_attempt": False}
+    return step.model_copy(update=changes)
+
+
+# Undoes an effect that was reported after its attempt was abandoned, unless the saga keeps the step.
+
+
+@activity.defn(name=HOLD_LATE)
+async def hold_late_result(late: LateResult) -> None:
+    """Make a late effect a residual. It fails, and so is retried, while the saga may still undo the effect itself."""
+    client = activity.client()
+    saga_id = late.call.saga_id
+    saga = await read_recorded_saga(client, saga_id)
+    if saga is None:
+        raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
+
+    # A workflow that has rolled back may not have handed its steps to the residuals workflow yet. If its saga has
+    # committed or is kept, or that workflow exists, there is no handover to wait for.
+    is_still_closing = saga.running and saga.state not in LASTING and not saga.residuals
+    if saga.state in UNFINISHED or is_still_closing:
+        raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
+
+    steps = await all_steps(client, saga_id, late.call.execution)
+    for step in steps:
+        if step.no != late.call.step_no or step.tool != late.tool:
+            continue
+        tool = served_tools().named(late.tool)
+        is_duplicate = _is_second_effect(late, step, tool)
+        if is_duplicate and step.compensation is CompensationStatus.NONE and step.outcome is CallOutcome.DONE:
+            why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
+            await reopen_step(client, saga, _duplicate_of(step, late, last_step_no=steps[-1].no), why)
+        elif is_duplicate or _is_unwanted(step, tool, saga.state):
+            await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
+
+
+def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> bool:
+    """Whether an attempt that returned late had a second effect, besides the one that its step recorded.
+
+    - A worker stalls before it sends its request. Another finds no effect, and resends the call.
+    - The probe finds the server "a". The attempt's SDK gets no response, retries, and returns the server "b".
+    """
+    if tool.repeatable:
+        return False
+    if late.call.attempt < step.call.attempt:
+        return True
+    if tool.is_restorable:
+        # What was found is the object, and not the call's result. And a repeated update sets the same values.
+        return False
+    found = step.result or {}
+    known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
+    return any(late.result.get(name, found[name]) != found[name] for name in known)
+
+
+def _duplicate_of(step: RecordedStep, late: LateResult, *, last_step_no: int) -> RecordedStep:
+    """A further step for the second effect of a call whose first effect stays.
+
+    It needs an operator. Its undo may find both effects, and its probe would find the one that has to remain.
+    """
+    call = late.call.model_copy(update={"step_no": last_step_no + late.call.attempt})
+    return RecordedStep(
+        tool=step.tool, call=call, args=step.args, outcome=CallOutcome.DONE, result=late.result, stray_attempt=False
+    )
+
+
+async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
+    """Hand a corrected step of a saga that has ended to its residuals workflow, starting that if necessary."""
+    residuals = ResidualsInput(
+        saga_id=saga.id,
+        cause=RollbackCause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
+        steps=(step,),
+        # Once the step is resolved, the saga returns to the state that it has now.
+        final_state=saga.residuals or saga.state or SagaState.COMPENSATED,
+        # A saga without a state has published no search attributes, so its server may lack them.
+        options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
+    )
+    await hold(client, residuals, task_queue=saga.task_queue)
+
+
+def _is_unwanted(step: RecordedStep, tool: ToolSpec, state: SagaState | None) -> bool:
+    """Return True if a late effect must become a residual: the saga neither keeps it nor has undone it."""
+    if tool.undo is None:
+        # Say an email got no response, its probe did not find it, and the saga continued or was rolled back without it.
+        # ``step.probe`` has only the answers that the saga's own workflow got. If a recovery or the residuals workflow
+        # has probed, the step still reads as unknown, and only the saga's state shows that it was given up.
+        ended_without_commit = state in {SagaState.COMPENSATED, SagaState.KEPT, SagaState.NEEDS_ATTENTION}
+        was_given_up = step.outcome is CallOutcome.UNKNOWN and ended_without_commit
+        return was_given_up or step.probe is ProbeAnswer.NOT_LANDED
+    if step.compensation is CompensationStatus.DONE:
+        # Without a key, this is the call's last attempt, and so the effect that was undone. Of several attempts with a
+        # key, one may have landed after the undo.
+        return tool.repeatable
+    # The undo has found nothing, has failed or is under way. A step that the saga keeps has no undo.
+    return step.compensation is not CompensationStatus.NONE
+
+
+def landed(step: RecordedStep, tool: ToolSpec, result: JsonObject) -> RecordedStep:
+    """Return the step marked as done with this late result, and with its undo pending if the tool has one."""
+    changes = {
+        "outcome": CallOutcome.DONE,
+        "result": result,
+        "compensation": CompensationStatus.PENDING if tool.undo else CompensationStatus.NONE,
+        "check": None,
+        # An undo that found nothing has used up its key, since the provider would repeat that response.
+        "failed_undo": step.undo_ended if step.compensation is CompensationStatus.NOOP else None,
+        "message": "",
+    }
+    return step.model_copy(update=changes)

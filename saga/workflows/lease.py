@@ -1,0 +1,86 @@
+"""The lease of a client-driven saga: how long its client may be silent before the saga ends by itself.
+
+Say the lease is 30 s. A client renews it every 10 s, and with each call. If its process dies, the saga is rolled
+back 30 s after the last renewal. A run that waits for a person pauses the saga instead, and names a longer time.
+
+One client holds the lease at a time: the one that has started the saga, or has resumed it last. The saga rejects calls
+from any other client, so two runs never mix their calls.
+"""
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from datetime import timedelta
+
+from temporalio import workflow
+
+TAKEOVER_AFTER = 0.5
+"""The share of a lease after which a silent client has missed a renewal, and others no longer wait for it."""
+
+
+class ClientLease:
+    """The time that a client has left.
+
+    Attributes:
+        holder: The token of the client that holds the lease.
+        duration: How long the client may be silent at present.
+        is_paused: Whether the client has left on purpose, for another client to resume the saga.
+        awaits_message: Whether the client's run has ended, and the thread's next message may continue the saga.
+    """
+
+    def __init__(self, duration: timedelta, holder: str) -> None:
+        self.holder = holder
+        self.duration = duration
+        self.is_paused = False
+        self.awaits_message = False
+        self._usual_duration = duration
+        self._renewed = workflow.now()
+        self._requests = 0
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the saga is working on a call of the client's."""
+        return self._requests > 0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the holder is still active: it has neither paused the saga nor missed a renewal."""
+        if self.is_paused:
+            return False
+        return self.is_serving or workflow.now() < self._renewed + TAKEOVER_AFTER * self._usual_duration
+
+    @property
+    def time_left(self) -> timedelta:
+        """How long until the client counts as gone. No time passes while the client waits for a reply."""
+        if self.is_serving:
+            return self.duration
+        return self._renewed + self.duration - workflow.now()
+
+    @contextmanager
+    def serving(self) -> Generator[None]:
+        """Stop the clock while the body works on a call."""
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
+
+    def renew(self) -> None:
+        """Restart the lease period."""
+        self._renewed = workflow.now()
+
+    def pause(self, deadline: timedelta | None, *, for_message: bool) -> None:
+        """Give the next client until ``deadline`` to resume the saga.
+
+        Without a deadline, the current client only saved its state. A parallel task may do so after the pause.
+        """
+        self.duration = deadline or self.duration
+        self.is_paused = self.is_paused or deadline is not None
+        self.awaits_message = for_message
+        self.renew()
+
+    def resume(self, holder: str) -> None:
+        """Give the lease to a new client, with the usual time."""
+        self.holder = holder
+        self.duration = self._usual_duration
+        self.is_paused = False
+        self.renew()

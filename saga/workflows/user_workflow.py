@@ -1,0 +1,216 @@
+"""``async with workflow_saga() as saga``: steps of hand-written workflow code as one saga.
+
+However the block is left, its saga must end, as committed or as rolled back. ``commit_or_roll_back`` sees to that, for
+these sagas and for those that a client drives: it turns each kind of exception into the cause of a rollback.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import cast
+
+from temporalio import workflow
+from temporalio.exceptions import ApplicationError, is_cancelled_exception
+
+from countermand.saga.execution.executor import SagaExecutor
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import CauseKind, RollbackCause, SagaReport, SagaState
+from countermand.saga.model.tool_spec import ArgsT, DeclaredTool, ResultT
+from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaOptions
+from countermand.saga.model.workflow_helpers import workflow_logger
+from countermand.saga.policy.calls import AdmittedCall, ApprovalOutcome, CallOrigin
+from countermand.saga.policy.guard import PolicyGuard
+from countermand.saga.policy.limits import SessionPolicyState
+
+STATUS = "countermand.status"
+"""The query that returns a saga's report."""
+
+_current: ContextVar[PolicyGuard] = ContextVar("guard")
+
+
+class WorkflowSaga:
+    """The saga of a ``workflow_saga()`` in your own workflow. Each of its calls is checked against its policy.
+
+    Attributes:
+        id: The id of its workflow.
+        principal: On whose behalf it runs.
+    """
+
+    def __init__(self, guard: PolicyGuard) -> None:
+        self.id = guard.saga.id
+        self.principal = guard.saga.principal
+        self._guard = guard
+
+    async def run(
+        self,
+        tool: DeclaredTool[ArgsT, ResultT],
+        args: ArgsT | JsonObject,
+        *,
+        agent: str | None = None,
+        waive_approval: str | None = None,
+    ) -> ResultT:
+        """Call a tool as the next step, and return its result. Use ``asyncio.gather`` for parallel steps.
+
+        It waits for a call that is pending. For a tool with ``outbox=True``, it returns ``Queued``.
+
+        Args:
+            tool: The tool.
+            args: Its arguments; if they are JSON, such as a model's output, they are validated strictly.
+            agent: The name of the agent that chose the call, for the audit log.
+            waive_approval: Why the call may run without an approval that it would need. The audit log records the
+                waiver; all other rules still apply.
+
+        Raises:
+            ToolRefused: The call had no effect, and the saga can continue. ``PolicyRefused`` if it was not even made.
+            ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
+            SagaFailed: The saga can only be rolled back now.
+        """
+
+        async def admit() -> AdmittedCall:
+            call = await self._guard.prepare(tool.declaration, args, CallOrigin(agent))
+            return self._guard.admit(call, approval=ApprovalOutcome.waiver(waive_approval))
+
+        return cast("ResultT", await self._guard.call(admit))
+
+    def report(self) -> SagaReport:
+        """The saga's state and steps, as they are now."""
+        return self._guard.report()
+
+
+@asynccontextmanager
+async def workflow_saga(
+    options: SagaOptions | None = None,
+    *,
+    policy: Policy | None = None,
+    principal: Principal = ANONYMOUS,
+    session: str | None = None,
+) -> AsyncGenerator[WorkflowSaga]:
+    """Run the body's steps as one saga: committed when the body ends, undone if it raises or the workflow is cancelled.
+
+    From then on the workflow serves the query ``countermand.status``, and accepts decisions about approvals. A workflow
+    has one saga, because the workflow's id is the saga's id.
+
+    Args:
+        options: How the saga runs.
+        policy: Its limits and approvals; by default those that the tools declare.
+        principal: On whose behalf it runs; tools, undos and probes receive it.
+        session: The conversation that it belongs to, if any.
+
+    Yields:
+        The saga, whose ``run`` makes each call.
+
+    Raises:
+        SagaRolledBack: The saga did not commit; ``report`` has its ledger. Also raised after a cancel, so that the
+            workflow can complete normally and return what was undone.
+        ApplicationError: The workflow already had a saga.
+
+    Example::
+
+        @workflow.defn
+        class Trip:
+            @workflow.run
+            async def run(self, flight: Flight) -> SagaReport:
+                async with workflow_saga(principal=Principal(user="ada")) as saga:
+                    await saga.run(reserve_seat, flight)
+                return saga.report()
+    """
+    executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)
+    guard = PolicyGuard(executor, policy or Policy(), served_tools(), SessionPolicyState())
+    async with commit_or_roll_back(guard):
+        guard.check_policy()
+        yield WorkflowSaga(guard)
+
+
+def current_guard() -> PolicyGuard:
+    """The guard of the ``workflow_saga`` around the caller. Raises ``ApplicationError`` if there is none."""
+    guard = _current.get(None)
+    if guard is None:
+        raise ApplicationError(
+            "the call is outside a transaction: run the agent inside 'async with workflow_saga()'",
+            type="NoTransaction",
+            non_retryable=True,
+        )
+    return guard
+
+
+@asynccontextmanager
+async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
+    """Commit the guard's saga when the body ends, or roll it back if it raises. Raises as ``workflow_saga``."""
+    # The first saga's handler stays registered after its end.
+    has_had_saga = workflow.get_query_handler(STATUS) is not None
+    if has_had_saga:
+        # Temporal would retry the workflow task forever after any other exception.
+        raise ApplicationError(
+            "a workflow has one saga: start another workflow for the second transaction",
+            type="SecondTransaction",
+            non_retryable=True,
+        )
+    saga = guard.saga
+    _current.set(guard)
+    workflow.set_query_handler(STATUS, guard.report)
+    guard.approvals.register_handlers()
+
+    try:
+        yield
+        await guard.commit()
+    except asyncio.CancelledError as error:
+        cause = saga.cancel_cause()
+        if cause is None:
+            # A task within the workflow was cancelled, by a timeout around the saga for example: it stays cancelled.
+            await saga.rollback(RollbackCause(kind=CauseKind.CANCELLED, message="the task of the saga was cancelled"))
+            raise
+        # The workflow was cancelled. It continues all the same, so that it can return what was undone.
+        if (task := asyncio.current_task()) is not None:
+            task.uncancel()
+        await _roll_back(saga, cause, error)
+    except SagaFailed as error:
+        await _roll_back(saga, error.cause, error)
+    except PolicyRefused as error:
+        await _roll_back(saga, RollbackCause(kind=CauseKind.POLICY, message=str(error)), error)
+    except (ToolRefused, ToolUnavailable) as error:
+        await _roll_back(saga, _cause_of_failed_call(saga, error), error)
+    except (Exception, workflow.ContinueAsNewError) as error:  # noqa: BLE001 - rolled back, logged and raised again
+        if (failed := _saga_failure(error)) is not None:
+            await _roll_back(saga, failed.cause, error)
+            # That has raised, unless the saga has committed after its pivot.
+            return
+        # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
+        # continue as new.
+        workflow_logger.exception("saga %s is rolled back because of a bug", saga.id)
+        await _roll_back(saga, _cause_of_unexpected(saga, error), error)
+
+
+def _cause_of_failed_call(saga: SagaExecutor, error: ToolRefused | ToolUnavailable) -> RollbackCause:
+    """The cause for a call's error that the body has not handled: the last step's failure, which names its step."""
+    for step in reversed(saga.steps):
+        if step.forward.failure is not None:
+            return step.forward.failure
+    return RollbackCause(kind=CauseKind.REFUSED, message=str(error))
+
+
+def _cause_of_unexpected(saga: SagaExecutor, error: BaseException) -> RollbackCause:
+    """The cause for an exception that is none of Countermand's: a bug, unless a cancel explains it."""
+    # A cancel may surface as the error of an activity that the workflow's own code waits for.
+    if is_cancelled_exception(error) and (cancelled := saga.cancel_cause()) is not None:
+        return cancelled
+    return RollbackCause(kind=CauseKind.BUG, message=f"{type(error).__name__}: {as_one_line(error)}")
+
+
+def _saga_failure(error: BaseException) -> SagaFailed | None:
+    """Return the ``SagaFailed`` among an error's causes, if any: an agent's library may have wrapped it."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+        if isinstance(error, SagaFailed):
+            return error
+    return None
+
+
+async def _roll_back(saga: SagaExecutor, cause: RollbackCause, error: BaseException) -> None:
+    """Roll a saga back, and raise ``SagaRolledBack``. A saga past its pivot may commit instead, and raises nothing."""
+    report = await saga.rollback(cause)
+    if report.state is not SagaState.COMMITTED:
+        raise SagaRolledBack(report) from error

@@ -1,0 +1,156 @@
+"""An application whose batches a test operates as the commands do: with a client that is no worker."""
+
+import asyncio
+import uuid
+from collections import Counter
+from collections.abc import AsyncGenerator, Collection
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Any
+
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from temporalio.client import Client
+
+from countermand import Countermand, Guarantees, Selection, ToolRefused, compensable
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.state import BatchSettings, BatchStatus, FailureThreshold
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.application.engine import WorkerOptions
+from countermand.operations import NotRevocable
+from countermand.runtime.worker import build_worker
+from countermand.saga.policy.approvals import decide_approval, pending_approvals
+from countermand.settings import Settings
+
+_EXACTLY_ONCE = Guarantees(idempotent=True, rejects_late_calls=True)
+
+
+def lines_of(texts: dict[str, str]) -> list[BatchLine]:
+    """A file, from the texts of its lines by their ids."""
+    return [BatchLine(number=number, id=name, text=text) for number, (name, text) in enumerate(texts.items(), start=1)]
+
+
+class Shop:
+    """Orders the text of each line. Its first word says what happens.
+
+    "fail" is refused, "ask" needs an approval, and "hold" is ordered but does not end until ``release``.
+
+    Attributes:
+        orders: The texts that are in effect, by their idempotency keys.
+        begun: How often the graph has begun each text.
+    """
+
+    def __init__(self, sagas: Countermand) -> None:
+        self.sagas = sagas
+        self.orders: dict[str, str] = {}
+        self.begun = Counter[str]()
+        self.batch = uuid.uuid4().hex
+        self._gates: dict[str, asyncio.Event] = {}
+        self._graph_loop: asyncio.AbstractEventLoop | None = None
+        self._batch_worker = AsyncExitStack()
+        self.has_worker = False
+        self.graph = sagas.serve(self._build_graph(), name="shop")
+
+    def _build_graph(self) -> Any:
+        async def cancel(call_key: str) -> None:
+            self.orders.pop(call_key, None)
+
+        async def order(text: str, idempotency_key: str) -> None:
+            """Place an order."""
+            if text.startswith("fail"):
+                raise ToolRefused(f"no {text.split()[1]} left")
+            self.orders[idempotency_key] = text
+
+        async def order_with_approval(text: str, idempotency_key: str) -> None:
+            """Place a large order."""
+            await order(text, idempotency_key)
+
+        plain = compensable(undo=cancel, guarantees=_EXACTLY_ONCE)(order)
+        approved = compensable(undo=cancel, guarantees=_EXACTLY_ONCE, approval="always")(order_with_approval)
+        self.sagas.add(plain, approved)
+
+        async def begin(state: MessagesState) -> None:
+            self._graph_loop = asyncio.get_running_loop()
+            text = state["messages"][0].text
+            self._gates[text] = asyncio.Event()
+            self.begun[text] += 1
+
+        async def place(state: MessagesState) -> dict[str, object]:
+            text = state["messages"][0].text
+            await (approved if text.startswith("ask") else plain).ainvoke({"text": text})
+            if text.startswith("hold"):
+                await self._gates[text].wait()
+            return {"messages": [AIMessage(f"Ordered {text}.")]}
+
+        builder: Any = StateGraph(MessagesState)
+        return builder.add_sequence([begin, place]).add_edge(START, "begin").compile()
+
+    @property
+    def ordered(self) -> list[str]:
+        return sorted(self.orders.copy().values())
+
+    def release(self, text: str) -> None:
+        assert self._graph_loop is not None
+        self._graph_loop.call_soon_threadsafe(self._gates[text].set)
+
+    async def client(self) -> Client:
+        return await self.sagas.client()
+
+    async def start_worker(self) -> None:
+        """Serve the batches, as a command does while it runs. The lines' sagas are always served."""
+        if not self.has_worker:
+            worker = build_worker(await self.client(), task_queue=self._queue)
+            await self._batch_worker.enter_async_context(worker)
+            self.has_worker = True
+
+    async def stop_worker(self) -> None:
+        await self._batch_worker.aclose()
+        self.has_worker = False
+
+    @property
+    def _queue(self) -> str:
+        return batches.queue_of_batches(self.sagas.task_queue)
+
+    async def start(
+        self, texts: dict[str, str], *, retry: Collection[TurnOutcome] = (), limit: int | None = None
+    ) -> None:
+        """Do what ``batch run`` does before it watches."""
+        settings = BatchSettings(graph=self.graph, concurrency=2, limit=limit, stop_after=FailureThreshold(percent=100))
+        client = await self.client()
+        await batches.start(client, self.batch, lines_of(texts), settings, task_queue=self._queue, retry=retry)
+        await self.start_worker()
+
+    async def run(
+        self, texts: dict[str, str], *, retry: Collection[TurnOutcome] = (), limit: int | None = None
+    ) -> BatchStatus:
+        await self.start(texts, retry=retry, limit=limit)
+        return await self.watch()
+
+    async def watch(self) -> BatchStatus:
+        updates = [status async for status, _ in batches.watch(await self.client(), self.batch)]
+        return updates[-1]
+
+    async def status(self) -> BatchStatus:
+        return await batches.status(await self.client(), self.batch)
+
+    async def approve_all(self) -> None:
+        client = await self.client()
+        for request in (await pending_approvals(client, batch=self.batch)).requests:
+            await decide_approval(client, request.id, granted=True, by="grace", digest=request.digest)
+
+    async def revoke_all(self) -> None:
+        with suppress(NotRevocable):
+            preview = await self.sagas.apreview_revoke(Selection(batch=self.batch), by="grace")
+            await self.sagas.aconfirm_revoke(preview.id, by="grace", reason="a bad prompt")
+
+
+@asynccontextmanager
+async def open_shop(settings: Settings) -> AsyncGenerator[Shop]:
+    sagas = Countermand(settings=settings.model_copy(update={"drain_seconds": 0}), name=uuid.uuid4().hex)
+    sagas.worker_options = WorkerOptions(queues="chats")
+    async with sagas:
+        shop = await asyncio.to_thread(Shop, sagas)
+        try:
+            yield shop
+        finally:
+            await shop.stop_worker()

@@ -1,0 +1,190 @@
+"""What a batch's report tells: the sums of the sagas, as JSON, as CSV and as a page that carries everything itself."""
+
+import csv
+import io
+import uuid
+from html.parser import HTMLParser
+
+import pytest
+from langchain_core.messages import ToolMessage
+from typing_extensions import override
+
+from countermand import SagaReport, SagaState
+from countermand.agents.batch import client as batches
+from countermand.agents.batch.lines import BatchLine
+from countermand.agents.batch.outcomes import money_moved
+from countermand.agents.batch.report import BatchReport, BatchReportLine, read_report, summarize
+from countermand.agents.batch.state import FAILED, BatchSettings
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.chat.turn_outcome import TurnOutcome
+from countermand.cli.commands.batch.report import as_csv, as_html
+from countermand.saga import CauseKind
+from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, RollbackCause, StepReport
+from countermand.saga.model.types import CallOutcome
+from order_desk.payments import authorize_payment, capture_payment
+from tests.support.sagas.env import DemoEnv
+from tests.support.toolset import SHARED
+
+WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
+
+
+def line(number: int, state: SagaState, **more: object) -> BatchReportLine:
+    given: dict[str, object] = {
+        "number": number,
+        "id": f"l{number}",
+        "saga": f"b/l{number}",
+        "attempt": 1,
+        "state": state,
+        "text": WORDS,
+        "said": "",
+        "cause": None,
+        "tool": "",
+        "seconds": number / 4,
+        "taken": {"usd": 6_700},
+        "returned": {},
+        "residuals": (),
+    }
+    return BatchReportLine.model_validate(given | more)
+
+
+@pytest.fixture
+def report() -> BatchReport:
+    refused = RollbackCause(kind=CauseKind.REFUSED, step_no=7, message="no <route> & no mail")
+    left = Residual(
+        step_no=4, key="b/l3:4", tool="provision_cluster", message="a cluster stands", status=ResidualStatus.FAILED
+    )
+    lines = [
+        line(1, SagaState.COMMITTED),
+        line(2, SagaState.COMPENSATED, cause=refused, tool="register_domain_route", returned={"usd": 6_700}),
+        line(3, SagaState.NEEDS_ATTENTION, cause=refused, tool="register_domain_route", taken={}, residuals=(left,)),
+        line(4, SagaState.COMMITTED, text="=HYPERLINK(1)"),
+    ]
+    return summarize("b", lines, [], total=5)
+
+
+def test_the_totals_match_the_lines(report: BatchReport) -> None:
+    assert {state: sums.lines for state, sums in report.states.items()} == {
+        SagaState.COMMITTED: 2,
+        SagaState.COMPENSATED: 1,
+        SagaState.NEEDS_ATTENTION: 1,
+    }
+    total = report.total
+    assert (total.taken, total.returned, total.net_taken) == ({"usd": 20_100}, {"usd": 6_700}, {"usd": 13_400})
+    assert report.states[TurnOutcome.COMPENSATED].net_taken == {}
+    (failures,) = report.failures
+    assert (failures.tool, failures.kind, failures.lines) == ("register_domain_route", CauseKind.REFUSED, 2)
+    assert report.waiting == 1
+
+
+def test_the_csv_has_a_row_per_line_and_no_formulas(report: BatchReport) -> None:
+    rows = list(csv.DictReader(io.StringIO(as_csv(report))))
+    assert [row["state"] for row in rows] == ["committed", "compensated", "needs_attention", "committed"]
+    assert sum(int(row["taken"]) - int(row["returned"]) for row in rows) == report.total.net_taken["usd"]
+    assert rows[3]["text"] == "'=HYPERLINK(1)"
+
+
+def test_the_csv_has_a_row_for_each_currency_of_a_line() -> None:
+    mixed = line(1, SagaState.COMMITTED, taken={"usd": 500, "eur": 300}, returned={"eur": 100, "gbp": 50})
+
+    rows = csv.DictReader(io.StringIO(as_csv(summarize("b", [mixed], [], total=1))))
+
+    assert [(row["id"], row["taken"], row["returned"], row["currency"]) for row in rows] == [
+        ("l1", "500", "0", "usd"),
+        ("l1", "300", "100", "eur"),
+        ("l1", "0", "50", "gbp"),
+    ]
+
+
+class Page(HTMLParser):
+    """What a browser would find."""
+
+    def __init__(self, html: str) -> None:
+        super().__init__()
+        self.found: list[tuple[str, dict[str, str | None]]] = []
+        self.text = ""
+        self.feed(html)
+
+    @override
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.found.append((tag, dict(attrs)))
+
+    @override
+    def handle_data(self, data: str) -> None:
+        self.text += data
+
+
+def test_the_html_page_is_self_contained(report: BatchReport) -> None:
+    page = Page(as_html(report))
+    assert not [tag for tag, _ in page.found if tag in {"script", "link", "img", "iframe", "route"}]
+    assert not [attrs for _, attrs in page.found if attrs.keys() & {"src", "href", "onload"}]
+    assert [tag for tag, _ in page.found].count("rect") == 4
+    assert "134.00 USD" in page.text
+    assert "no <route> & no mail" in page.text
+    assert "countermand saga resolve b/l3 4 --retry" in page.text
+
+
+def test_the_html_page_of_a_batch_without_results_says_so(report: BatchReport) -> None:
+    empty = summarize("b", [], [], total=3)
+    assert "No line has finished" in as_html(empty)
+    assert "unfinished3100.0%" in Page(as_html(empty)).text
+    assert report.lines
+
+
+@pytest.mark.parametrize(
+    ("captured", "capture_undo", "hold_undo", "money"),
+    [
+        (CallOutcome.DONE, CompensationStatus.NONE, CompensationStatus.NONE, (6_700, 0)),
+        (CallOutcome.DONE, CompensationStatus.DONE, CompensationStatus.NOOP, (6_700, 6_700)),
+        (CallOutcome.DONE, CompensationStatus.FAILED, CompensationStatus.DONE, (6_700, 6_700)),
+        (CallOutcome.DONE, CompensationStatus.FAILED, CompensationStatus.FAILED, (6_700, 0)),
+        (CallOutcome.UNKNOWN, CompensationStatus.DONE, CompensationStatus.NOOP, (6_700, 6_700)),
+        (CallOutcome.UNKNOWN, CompensationStatus.NOOP, CompensationStatus.DONE, (0, 0)),
+        (CallOutcome.REFUSED, CompensationStatus.NONE, CompensationStatus.DONE, (0, 0)),
+    ],
+)
+def test_returned_money_includes_the_refunds_of_both_undos(
+    captured: CallOutcome, capture_undo: CompensationStatus, hold_undo: CompensationStatus, money: tuple[int, int]
+) -> None:
+    total = '{"total": {"amount": 6700, "currency": "usd"}}'
+    made = (
+        (authorize_payment.name, CallOutcome.DONE, hold_undo),
+        (capture_payment.name, captured, capture_undo),
+    )
+    steps = tuple(
+        StepReport(no=no, key=f"b/l:{no}", agent=None, tool=tool, outcome=outcome, compensation=undo, undo_no=None)
+        for no, (tool, outcome, undo) in enumerate(made, start=1)
+    )
+    answers = [
+        ToolMessage(total, name=tool, tool_call_id=tool) for tool, outcome, _ in made if outcome is CallOutcome.DONE
+    ]
+    saga = SagaReport(id="b/l", state=SagaState.COMMITTED, steps=steps)
+    moved = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]), SHARED)
+    assert (moved.taken.get("usd", 0), moved.returned.get("usd", 0)) == money
+
+
+async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv) -> None:
+    world = saga_env.world
+    await world.fault("mail.send", "decline", times=1)
+    await world.fault("dns.register", "decline", nth=2)
+    orders = [BatchLine(number=n, id=f"l{n}", text=WORDS.replace("ada.ex", f"h{n}.ex")) for n in range(1, 4)]
+    batch = f"batch-{uuid.uuid4().hex[:12]}"
+    settings = BatchSettings(model="stub", graph=saga_env.serve(), options=saga_env.options, concurrency=1)
+    await batches.start(saga_env.client, batch, orders, settings, task_queue=saga_env.task_queue)
+    await batches.handle_of(saga_env.client, batch).result()
+    first = await read_report(saga_env.client, batch)
+    assert [line.id for line in first.lines] == ["l1", "l2", "l3"]
+    told = {(one.tool, one.kind, one.lines, one.message) for one in first.failures}
+    assert told == {
+        ("send_confirmation", CauseKind.ABORTED, 1, "send_confirmation: mail.send: declined"),
+        ("register_domain_route", CauseKind.ABORTED, 1, "register_domain_route: dns.register: declined"),
+    }
+
+    await batches.resume(saga_env.client, batch, retry=FAILED)
+    await batches.handle_of(saga_env.client, batch).result()
+    report = await read_report(saga_env.client, batch)
+    ledger = await world.ledger()
+    assert report.total.taken["usd"] == sum(one.amount or 0 for one in ledger if one.operation == "payments.capture")
+    gone = sum(one.amount or 0 for one in ledger if one.operation == "payments.refund")
+    assert report.total.returned["usd"] == gone > 0
+    assert report.states.keys() == {SagaState.COMMITTED}
+    assert sorted(line.attempt for line in report.lines) == [1, 2, 2]

@@ -1,0 +1,104 @@
+"""Editing a message of a conversation, also while a saga spans messages."""
+
+import operator
+import uuid
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from typing import Annotated
+
+import pytest
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+
+from countermand import Agent, Countermand, IdempotencyError, Team, irreversible
+from countermand.agents import ServedGraph, TurnResult
+from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
+from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.saga.policy.approvals import decide_approval
+from countermand.testing import until
+from tests.support.contexts import settled_context
+from tests.support.own_graphs import Desk, Obedient
+
+
+class Trip(MessagesState):
+    wishes: Annotated[list[str], operator.add]
+
+
+MAILS: list[str] = []
+
+
+@irreversible(approval="never")
+def mail(what: str) -> None:
+    """Send a mail."""
+    MAILS.append(what)
+
+
+@pytest.fixture
+async def own(sagas: Countermand, desk: Desk) -> AsyncGenerator[Countermand]:
+    """A tool that a function has declared must be listed to be revoked."""
+    async with Countermand(desk.book, mail, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        yield own
+
+
+async def chat_with(sagas: Countermand, served: ServedGraph, *texts: str) -> ChatClient:
+    session = uuid.uuid4().hex
+    for text in texts:
+        await sagas.chat(served, session=session).asay(text)
+    await settled_context(await sagas.client(), session)
+    return ChatClient(client=await sagas.client(), task_queue=sagas.task_queue, session=session, model="", graph=served)
+
+
+async def edit(chat: ChatClient, turn: int, text: str, newest: int | None = None, key: str | None = None) -> TurnResult:
+    editing = await PendingMessageEdit.read(chat, turn, newest)
+    return await chat.result(await editing.send(SendMessageRequest(text=text), actor="user", idempotency_key=key))
+
+
+async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remains(own: Countermand, desk: Desk) -> None:
+    def act(state: Trip) -> dict[str, object]:
+        wish = state["messages"][-1].text
+        (mail if wish.startswith("Dear") else desk.book)(wish)
+        earlier = " | ".join(message.text for message in state["messages"][:-1:2])
+        return {"messages": [AIMessage(f"{state['wishes']} {earlier}")], "wishes": [wish]}
+
+    served = own.serve(StateGraph(Trip).add_node(act).add_edge(START, "act").compile(), name="travel")
+    chat = await chat_with(own, served, "flight", "Rome", "Dear Ada", "taxi")
+
+    shown = [(effect.tool, bool(effect.undo)) for effect in (await PendingMessageEdit.read(chat, 2)).effects]
+    assert shown == [("book", True), ("mail", False), ("book", True)]
+    with pytest.raises(MessageNotEditable, match="has continued"):
+        await edit(chat, 2, "Paris", newest=3)
+    assert desk.cancelled == []
+
+    first, repeat = [await edit(chat, 2, "Paris", newest=4, key="once") for _ in range(2)]
+
+    assert (first, desk.booked, desk.cancelled) == (repeat, ["Paris", "flight"], [2, 1])
+    assert first.text == "['flight'] flight | I have withdrawn some messages. What is left of them?"
+    assert "Dear Ada" in str(await settled_context(chat.client, chat.session))
+    with pytest.raises(MessageNotEditable, match="was replaced"):
+        await edit(chat, 3, "Dear Bob")
+    with pytest.raises(IdempotencyError):
+        await edit(chat, 5, "Oslo", key="once")
+    assert desk.booked == ["Paris", "flight"]
+
+    ticket = await (await PendingMessageEdit.read(chat, 5)).send(SendMessageRequest(text="Dear Ada!"), actor="user")
+
+    async def asked() -> list[str]:
+        return [request.id for request in report.approvals] if (report := await chat.report(ticket)) else []
+
+    await until(asked)
+    await decide_approval(chat.client, (await asked())[0], granted=False, by="grace")
+    await chat.result(ticket)
+    assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
+
+
+@pytest.mark.real_temporal
+async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, desk: Desk) -> None:
+    clerk = Agent(name="clerk", instructions="Book.", tools=("book",), model=Obedient(script=()))
+    team = Team(agents=(clerk,), keep_open=timedelta(hours=1))
+    chat = await chat_with(own, own.serve(team.build(own), name="team"), "book:flight", "book:Rome")
+
+    assert (await edit(chat, 2, "book:Paris commit_transaction:")).ending == "committed"
+
+    context = str(await settled_context(chat.client, chat.session))
+    assert desk.booked == ["Paris"]
+    assert ("book:flight" in context, "book:Rome" in context, "Undone, in this order" in context) == (True, False, True)

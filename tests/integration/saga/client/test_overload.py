@@ -1,0 +1,330 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+"""Load changes only latency: runs wait for Temporal, for a lock and for a thread, and no healthy one fails.
+
+``benchmarks/overload.py`` has the full sizes.
+"""
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from contextvars import Context
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
+from temporalio import activity
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
+from typing_extensions import override
+
+from countermand import (
+    Cost,
+    Countermand,
+    Execution,
+    Limit,
+    Limits,
+    Money,
+    Overloaded,
+    Plan,
+    PlannedStep,
+    Policy,
+    Principal,
+    SagaRolledBack,
+    ToolRefused,
+    compensable,
+)
+from countermand.saga.client.workflow_handle import SagaWorkflowHandle
+from countermand.saga.model.activity_inputs import StepInput
+from countermand.saga.model.tool_descriptor import describe
+from countermand.saga.workflows.messages import ApplicationSagaInput, CallDetails, CallRequest, EndRequest
+from countermand.testing.harness import ToolInterceptor
+from tests.support.own_graphs import Desk, Obedient, simulated_settings
+
+DEADLINE = 30
+MORE_THAN_A_LOOPS_THREADS = 33
+
+
+async def buy(sagas: Countermand, tool: Any, what: str, **options: Any) -> None:
+    async with sagas.transaction(**options):
+        await tool.ainvoke({"what": what})
+
+
+async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[object]:
+    return await asyncio.gather(*(run(f"seat {number:03}") for number in range(count)), return_exceptions=True)
+
+
+async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
+    desk = Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    principal = Principal(tenant=f"burst-{time.time_ns()}")
+    policy = Policy(limits=Limits(day=Limit(count=25)))
+
+    endings = await at_once(30, lambda what: buy(sagas, desk.book, what, policy=policy, principal=principal))
+
+    assert len(desk.booked) == endings.count(None) == 25
+    assert all("limit of 25 purchases" in str(ending) for ending in endings if ending)
+
+
+@pytest.mark.nightly
+async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves(sagas: Countermand) -> None:
+    """Together they hold the lock for longer than their ``lock_timeout``."""
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, locks="stock of the burst", execution=Execution(lock_timeout=timedelta(seconds=4)))
+    async def book(what: str) -> dict[str, int]:
+        await asyncio.wait([asyncio.Future[None]()], timeout=0.15)
+        return desk.reserve(what)
+
+    assert await at_once(40, lambda what: buy(sagas, book, what)) == [None] * 40
+    assert max(abs(desk.made.index(what) - place) for place, what in enumerate(desk.booked)) < 10
+
+
+@pytest.mark.nightly
+async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: Countermand) -> None:
+    """The sagas have a lock already, so all of them wait in the lock's table. The last one waits for 7 seconds."""
+    own = Desk(locks="basket:{what}")
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, locks="slow stock", execution=Execution(lock_timeout=timedelta(seconds=5)))
+    async def take(what: str) -> dict[str, int]:
+        await asyncio.wait([asyncio.Future[None]()], timeout=0.5)
+        return desk.reserve(what)
+
+    async def order(what: str) -> None:
+        async with sagas.transaction():
+            await own.book.ainvoke({"what": what})
+            await take.ainvoke({"what": what})
+
+    assert await at_once(15, order) == [None] * 15
+    assert len(desk.booked) == len(own.booked) == 15
+
+
+async def test_all_calls_for_a_lock_that_is_kept_are_refused_after_one_timeout(sagas: Countermand) -> None:
+    desk = Desk(locks="kept stock", execution=Execution(lock_timeout=timedelta(seconds=2)))
+
+    async with sagas.transaction():
+        await desk.book.ainvoke({"what": "all"})
+        burst = asyncio.create_task(at_once(60, lambda what: buy(sagas, desk.book, what)), context=Context())
+        # Four at a time, they would take 30 seconds.
+        endings = await asyncio.wait_for(burst, 20)
+
+    assert all("still in use by another saga after 2 s" in str(ending) for ending in endings)
+    assert desk.made == ["all"]
+
+
+async def test_a_run_that_waits_too_long_is_turned_away_with_nothing_done(tmp_path: Path) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(settings=impatient) as sagas:
+        endings = await at_once(60, lambda what: buy(sagas, desk.book, what))
+        turned_away = [number for number, ending in enumerate(endings) if isinstance(ending, Overloaded)]
+        assert turned_away
+        assert len(desk.made) == endings.count(None) == 60 - len(turned_away)
+
+        await buy(sagas, desk.book, f"seat {turned_away[0]:03}")
+
+    assert desk.made.count(f"seat {turned_away[0]:03}") == 1
+
+
+async def test_a_run_with_an_effect_is_never_turned_away_from_a_lock(tmp_path: Path) -> None:
+    own = Desk()
+    desk = Desk()
+    all_have_booked = asyncio.Barrier(8)
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    @compensable(undo=desk.cancel, locks="stock")
+    async def take(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    async def order(what: str) -> None:
+        async with sagas.transaction():
+            await own.book.ainvoke({"what": what})
+            await all_have_booked.wait()
+            await take.ainvoke({"what": what})
+
+    async with Countermand(settings=impatient) as sagas:
+        assert await at_once(8, order) == [None] * 8
+
+    assert len(desk.booked) == 8
+
+
+@pytest.mark.parametrize("again", [None, {"messages": ["book:seat"]}], ids=["resumed", "sent again"])
+async def test_a_thread_whose_call_was_turned_away_can_go_on(tmp_path: Path, again: object) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(settings=impatient) as sagas:
+        agent: Any = sagas.wrap(create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
+        endings = await at_once(60, lambda name: agent.ainvoke({"messages": ["book:seat"]}, thread_named(name)))
+        number, *_ = (number for number, ending in enumerate(endings) if isinstance(ending, Overloaded))
+        booked = len(desk.booked)
+        messages = (await agent.ainvoke(again, thread_named(f"seat {number:03}")))["messages"]
+
+    assert len(desk.booked) == booked + 1
+    for message, following in pairwise(messages):
+        assert bool(getattr(message, "tool_calls", None)) == (following.type == "tool")
+
+
+def thread_named(name: str) -> dict[str, object]:
+    return {"configurable": {"thread_id": name}}
+
+
+@pytest.mark.parametrize("way", ["chat", "plan"])
+async def test_chats_and_plans_are_turned_away_with_nothing_done(tmp_path: Path, way: str) -> None:
+    desk = Desk()
+    impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
+
+    async with Countermand(desk.book, settings=impatient) as sagas:
+        served = sagas.serve(desk.agent("book:seat"), name="box-office")
+
+        async def run(what: str) -> object:
+            if way == "chat":
+                return (await sagas.chat(served).asay(what)).ending
+            return (await sagas.arun_plan(Plan(steps=(PlannedStep(tool="book", args={"what": what}),)))).state
+
+        endings = await at_once(40, run)
+
+    turned_away = [ending for ending in endings if isinstance(ending, Overloaded)]
+    assert turned_away
+    assert len(desk.made) == endings.count("committed") == 40 - len(turned_away)
+
+
+@pytest.mark.real_temporal
+async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_of_the_application(
+    sagas: Countermand,
+) -> None:
+    desk = Desk()
+    all_are_calling = threading.Barrier(MORE_THAN_A_LOOPS_THREADS)
+
+    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=DEADLINE)))
+    def book(what: str) -> dict[str, int]:
+        all_are_calling.wait(DEADLINE)
+        return desk.reserve(what)
+
+    await at_once(MORE_THAN_A_LOOPS_THREADS, lambda what: buy(sagas, book, what))
+
+    assert len(desk.booked) == MORE_THAN_A_LOOPS_THREADS
+
+
+async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
+    hanging, priced = Desk(), Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    all_hang = threading.Barrier(MORE_THAN_A_LOOPS_THREADS + 1)
+    recovered = threading.Event()
+
+    def cancel(result: dict[str, int]) -> None:
+        all_hang.wait(DEADLINE)
+        recovered.wait(DEADLINE)
+        hanging.cancel(result)
+
+    @compensable(undo=cancel, execution=Execution(timeout=timedelta(seconds=2 * DEADLINE)))
+    async def hold(what: str) -> dict[str, int]:
+        return hanging.reserve(what)
+
+    async def roll_back(what: str) -> None:
+        async with sagas.transaction():
+            await hold.ainvoke({"what": what})
+            raise ToolRefused("no")
+
+    rollbacks = asyncio.create_task(at_once(MORE_THAN_A_LOOPS_THREADS, roll_back))
+    await asyncio.to_thread(all_hang.wait, DEADLINE)
+    await buy(sagas, priced.book, "room", policy=Policy(limits=Limits(saga=Limit(count=1))))
+    undone_meanwhile = [*hanging.cancelled]
+    recovered.set()
+    await rollbacks
+
+    assert (priced.booked, undone_meanwhile, hanging.booked) == (["room"], [], [])
+
+
+async def test_an_update_that_a_congested_server_fails_is_repeated_and_carried_out_once(sagas: Countermand) -> None:
+    desk = Desk()
+    errors = [RPCError("too slow", RPCStatusCode.DEADLINE_EXCEEDED, b"")]
+
+    @asynccontextmanager
+    async def losing_first_answer() -> AsyncGenerator[None]:
+        yield
+        if errors:
+            raise errors.pop()
+
+    async with Countermand(desk.book, name="congested", settings=sagas.settings) as shop:
+        driven = SagaWorkflowHandle(
+            await shop.client(),
+            f"congested-{time.time_ns()}",
+            ApplicationSagaInput(lease=timedelta(seconds=DEADLINE)),
+            task_queue=shop.task_queue,
+            admit=losing_first_answer,
+            is_congested=lambda: True,
+        )
+        details = CallDetails(identity="seat", tool=describe(desk.book.declaration))
+        await driven.call(CallRequest(id="first", tool="book", args={"what": "seat"}, details=details))
+        await driven.end(EndRequest(commit=True))
+
+    assert (errors, desk.made, desk.booked) == ([], ["seat"], ["seat"])
+
+
+class Delay(ToolInterceptor):
+    """Holds up a call's first activity without heartbeats: ``undelivered`` before its code, any other after it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_sent_again = asyncio.Event()
+        self.has_arrived = asyncio.Event()
+
+    @override
+    async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        if activity.info().activity_type != "book":
+            return await inner.execute_activity(given)
+        raw: Any = given.args[0]
+        step = activity.payload_converter().from_payload(raw[0].payload, StepInput)
+        if step.if_lost:
+            answer = await inner.execute_activity(given)
+            self.is_sent_again.set()
+            await self.has_arrived.wait()
+            return answer
+        if step.args["what"] != "undelivered":
+            await inner.execute_activity(given)
+            await asyncio.Event().wait()
+        await self.is_sent_again.wait()
+        try:
+            return await inner.execute_activity(given)
+        finally:
+            self.has_arrived.set()
+
+
+@pytest.mark.real_temporal
+async def test_a_call_that_temporal_has_not_delivered_is_sent_again_and_no_other(sagas: Countermand) -> None:
+    desk = Desk()
+    shop = Countermand(name="slow-shop", settings=sagas.settings, lease=timedelta(seconds=10))
+    shop.interceptors.append(Delay())
+
+    async with shop:
+        calls = (buy(shop, desk.book, what) for what in ("undelivered", "unanswered"))
+        undelivered, unanswered = await asyncio.gather(*calls, return_exceptions=True)
+
+    assert sorted(desk.made) == ["unanswered", "undelivered"]
+    assert undelivered is None
+    assert isinstance(unanswered, SagaRolledBack)
+
+
+async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) -> None:
+    """The application's loop is busy for longer than the timeout, from when the call is sent."""
+    desk = Desk()
+
+    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=0.5)))
+    async def book(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    async def keep_busy() -> None:
+        while not sagas.activities.dispatchers:  # noqa: ASYNC110 - it must not miss the moment
+            await asyncio.sleep(0)
+        threading.Event().wait(1.5)
+
+    await asyncio.gather(buy(sagas, book, "seat"), keep_busy())
+
+    assert desk.booked == ["seat"]

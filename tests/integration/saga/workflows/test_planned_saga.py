@@ -1,0 +1,173 @@
+"""Fixed plans: an invalid one is refused before its first effect, and the report gives the reason."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from temporalio.exceptions import WorkflowAlreadyStartedError
+
+from countermand import (
+    FrozenModel,
+    IdempotencyError,
+    Plan,
+    PlannedStep,
+    Principal,
+    SagaReport,
+    SagaState,
+    StepContext,
+    Toolset,
+    irreversible,
+)
+from countermand.saga import CauseKind, PlannedSaga
+from countermand.saga.recovery.terminated_saga import recover
+from countermand.saga.revocation.client import revoke
+from countermand.saga.workflows.planned_saga import execute_plan
+from countermand.testing.servers import until
+from tests.support.sagas.env import DemoEnv, Steps
+from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
+
+FIRST = ORDER_PLAN[:3]
+
+
+class Parcel(FrozenModel):
+    """A parcel."""
+
+
+@irreversible(approval="never", cost="free")
+async def ship_parcel(_step: StepContext, args: Parcel) -> Parcel:
+    """Ship a parcel."""
+    return args
+
+
+@irreversible(approval="always", cost="free")
+async def ship_valuables(_step: StepContext, args: Parcel) -> Parcel:
+    """Ship a parcel, once a person has approved it."""
+    return args
+
+
+SERVED = Toolset(ship_parcel, ship_valuables)
+
+
+@pytest.mark.parametrize(
+    ("last", "why"),
+    [
+        (PlannedStep(tool="launch_rocket"), "unknown tool: 'launch_rocket'"),
+        (PlannedStep(tool="reserve_stock"), "reserve_stock: quote_id: Field required"),
+        (PlannedStep(tool="reserve_stock", args={"quote_id": 7}), "reserve_stock: quote_id: Input should be"),
+        (
+            PlannedStep(tool="reserve_stock", args={"size": 1}, results={"quote_id": (QUOTE, "quote_id")}),
+            "reserve_stock: size: Extra inputs are not permitted",
+        ),
+        (PlannedStep(tool="reserve_stock", results={"quote_id": (QUOTE, "colour")}), "takes 'colour' from step 1"),
+        (PlannedStep(tool="reserve_stock", results={"quote_id": (9, "quote_id")}), "takes 'quote_id' from step 9"),
+        (PlannedStep(tool="reserve_stock", results={"quote_id": (0, "quote_id")}), "takes 'quote_id' from step 0"),
+        (
+            (
+                PlannedStep(tool="reserve_stock", results={"quote_id": (QUOTE, "quote_id")}),
+                PlannedStep(tool="reserve_stock", results={"quote_id": (4, "reservation_id")}),
+            ),
+            "takes 'reservation_id' from step 4",
+        ),
+    ],
+)
+async def test_an_invalid_plan_has_no_effect(saga_env: DemoEnv, last: Steps, why: str) -> None:
+    report = await saga_env.run_plan(*FIRST, last)
+
+    assert report.state is SagaState.COMPENSATED
+    assert report.cause is not None
+    assert report.cause.kind is CauseKind.INVALID
+    assert why in report.cause.message
+    assert await saga_env.world.ledger() == []
+
+
+async def test_a_plan_with_a_compensable_step_after_its_pivot_has_no_effect(saga_env: DemoEnv) -> None:
+    early = (*ORDER_PLAN[:-2], ORDER_PLAN[-1], ORDER_PLAN[-2])
+
+    report = await saga_env.run_plan(*early)
+
+    assert report.cause is not None
+    assert report.cause.message == (
+        "the plan calls capture_payment after send_confirmation, which can't be undone: put send_confirmation last"
+    )
+    assert await saga_env.world.ledger() == []
+
+
+async def test_a_plan_cancelled_after_its_pivot_returns_its_report(saga_env: DemoEnv) -> None:
+    fault = await saga_env.world.fault("inventory.quote", "slow", nth=2, delay_s=3)
+    handle = await saga_env.start_plan(*ORDER_PLAN, ORDER_PLAN[0])
+    await until(lambda: saga_env.world.fired(fault))
+    await handle.cancel()
+    report = await handle.result()
+
+    assert report.state is SagaState.COMMITTED
+    assert report.cancelled
+
+
+async def test_parallel_steps_are_numbered_in_the_order_of_the_plan(saga_env: DemoEnv) -> None:
+    await saga_env.world.fault("cloud.create_load_balancer", "slow", nth=1, delay_s=0.3)
+
+    report = await saga_env.run_plan(*ORDER_PLAN[:5], PlannedStep(tool="capture_payment", args={"payment_id": "none"}))
+
+    balancers = [step for step in report.steps if step.tool == "create_load_balancer"]
+    assert [step.no for step in balancers] == [5, 6]
+    assert [step.undo_no for step in balancers] == [2, 1]
+    assert CAPTURE not in {step.no for step in report.steps}
+    assert await saga_env.world.active_effects() == []
+
+
+@pytest.mark.parametrize("terminated", [False, True])
+async def test_a_plan_that_is_stopped_between_irreversible_steps_is_not_committed(
+    saga_env: DemoEnv, terminated: bool
+) -> None:
+    plan = await saga_env.start_plan(PlannedStep(tool="ship_parcel"), PlannedStep(tool="ship_valuables"))
+
+    async def waits_for_approval() -> bool:
+        return bool((await plan.query("countermand.status", result_type=SagaReport)).approvals)
+
+    await until(waits_for_approval)
+    if terminated:
+        await plan.terminate()
+        assert await recover(saga_env.client, plan.id)
+        report = await saga_env.client.get_workflow_handle(f"recover/{plan.id}", result_type=SagaReport).result()
+    else:
+        await plan.cancel()
+        report = await plan.result()
+
+    assert report.state is SagaState.NEEDS_ATTENTION
+    assert [residual.tool for residual in report.residuals] == ["ship_parcel"]
+
+
+async def test_a_second_plan_under_the_same_id_can_not_undo_the_first(saga_env: DemoEnv) -> None:
+    first = await saga_env.run_plan(*FIRST[:2])
+    failing = Plan(steps=(*FIRST[:2], PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})))
+
+    with pytest.raises(WorkflowAlreadyStartedError):
+        await saga_env.client.execute_workflow(PlannedSaga.run, failing, id=first.id, task_queue=saga_env.task_queue)
+
+    assert len(await saga_env.world.active_effects()) == 1
+
+
+async def test_a_plan_runs_once_for_its_key_and_principal(saga_env: DemoEnv) -> None:
+    execute = partial(execute_plan, saga_env.client, idempotency_key=saga_env.new_id(), task_queue=saga_env.task_queue)
+    plan = Plan(steps=FIRST[:2])
+
+    first, *others = await asyncio.gather(*(execute(plan) for _ in range(3)))
+
+    assert [*others, await execute(plan)] == [first] * 3
+    assert len(await saga_env.world.active_effects()) == 1
+    with pytest.raises(IdempotencyError):
+        await execute(Plan(steps=FIRST[:1]))
+    assert (await execute(Plan(steps=FIRST[:1], principal=Principal(user="grace")))).id != first.id
+
+
+async def test_a_key_is_tried_again_after_a_rollback_but_not_after_a_revocation(saga_env: DemoEnv) -> None:
+    execute = partial(execute_plan, saga_env.client, idempotency_key=saga_env.new_id(), task_queue=saga_env.task_queue)
+    plan = Plan(steps=FIRST[:2])
+    await saga_env.world.fault("inventory.reserve", "decline", times=1)
+
+    failed, placed = await execute(plan), await execute(plan)
+    await revoke(saga_env.client, placed.id, by="grace", actor="operator:grace", reason="sent back")
+    repeat = await execute(plan)
+
+    assert [failed.state, placed.state, repeat.state] == ["compensated", "committed", "compensated"]
+    assert (repeat.id, await saga_env.world.active_effects()) == (placed.id, [])

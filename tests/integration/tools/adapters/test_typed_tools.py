@@ -1,0 +1,181 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false
+"""SQL tools and a toolset's tools go into a graph as they are, and MCP tools once they are declared."""
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.tools import BaseTool
+from langchain_core.utils.function_calling import convert_to_openai_tool
+from langgraph.prebuilt import ToolNode
+from temporalio.client import Client
+from typing_extensions import override
+
+from countermand import Countermand, FrozenModel, SagaRolledBack, StepContext, Toolset, compensable
+from countermand.saga.model.toolset import bound
+from countermand.tools import JsonObject, ToolDeclarationError
+from countermand.tools.providers import stripe
+from order_desk.client import providers_at
+from order_desk.simulated_accounts import stripe_account
+from order_desk.testing import WorldUnderTest
+from tests.integration.tools.sql.conftest import other, url
+from tests.support.mcp.shop import Shop, load_tools, open_shop
+from tests.support.own_graphs import GO, Scripted, chain, settings_for
+from tests.support.sql.bank import SCHEMA, update_balance
+from tests.support.sql.calls import OtherProgram
+
+__all__ = ["other", "url"]
+
+Graph = Callable[[Sequence[BaseTool], str, JsonObject], Any]
+
+
+class Calling(Scripted):
+    """Makes one call, and then stops."""
+
+    call: AIMessage
+
+    @override
+    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
+        message = self.call if isinstance(messages[-1], HumanMessage) else AIMessage("Done.")
+        return ChatResult(generations=[ChatGeneration(message=message)])
+
+
+@pytest.fixture(params=["create_agent", "ToolNode"])
+def graph(request: pytest.FixtureRequest) -> Graph:
+    """Builds a graph in which a model calls one of the tools."""
+
+    def build(tools: Sequence[BaseTool], name: str, args: JsonObject) -> object:
+        call = AIMessage("", tool_calls=[{"name": name, "args": args, "id": "1"}])
+
+        def model(_state: object) -> object:
+            return {"messages": [call]}
+
+        if request.param == "ToolNode":
+            return chain(model, ToolNode(tools))
+        return create_agent(Calling(script=(), call=call), tools)
+
+    return build
+
+
+@pytest.fixture(scope="module")
+def shop() -> Generator[Shop]:
+    with open_shop() as shop:
+        yield shop
+
+
+async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable[object]]) -> object:
+    """Run a graph, and fail after it. Returns what ``look`` has seen in between."""
+    seen: list[object] = []
+
+    async def run() -> None:
+        async with sagas.transaction():
+            await sagas.wrap(graph).ainvoke(GO)
+            seen.append(await look())
+            raise LookupError
+
+    with pytest.raises(SagaRolledBack):
+        await run()
+    return seen[0]
+
+
+@pytest.mark.real_temporal
+async def test_a_sql_tool_is_rolled_back(sagas: Countermand, graph: Graph, other: OtherProgram) -> None:
+    other.run(SCHEMA)
+    other.run("INSERT INTO accounts VALUES (1, 100)")
+
+    async def balances() -> object:
+        return other.column("SELECT balance FROM accounts")
+
+    before = await roll_back(sagas, graph([update_balance], "update_balance", {"account": 1, "amount": 5}), balances)
+
+    assert (before, await balances()) == ([105], [100])
+
+
+async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop: Shop) -> None:
+    tools = await load_tools(shop.url)
+    charge = compensable(undo=tools["refund_charge"])(tools["charge"])
+
+    async def amounts() -> object:
+        return list(shop.paid.values())
+
+    before = await roll_back(sagas, graph([charge], "charge", {"amount": 5}), amounts)
+
+    assert (before, await amounts()) == ([5], [])
+
+
+async def test_a_stripe_tool_is_rolled_back(
+    graph: Graph, world: WorldUnderTest, temporal_local: Client, tmp_path: Path
+) -> None:
+    @asynccontextmanager
+    async def account() -> AsyncGenerator[None]:
+        async with providers_at(world.url):
+            with stripe.use_account(stripe_account):
+                yield
+
+    hold: JsonObject = {"amount": {"amount": 500, "currency": "usd"}, "payment_method": "pm_card_visa"}
+
+    async def payments() -> object:
+        return len(await world.active_effects())
+
+    settings = settings_for(temporal_local, tmp_path)
+    async with Countermand(Toolset(lifespan=account), name=tmp_path.name, settings=settings) as sagas:
+        before = await roll_back(sagas, graph(stripe.TOOLS.declared, "hold_card_payment", hold), payments)
+
+    assert (before, await payments()) == (1, 0)
+
+
+async def test_a_call_with_invalid_arguments_rolls_the_saga_back(sagas: Countermand, graph: Graph) -> None:
+    with pytest.raises(SagaRolledBack, match="amount"):
+        async with sagas.transaction():
+            await sagas.wrap(graph([update_balance], "update_balance", {"account": 1})).ainvoke(GO)
+
+
+def test_a_model_sees_the_name_description_and_arguments() -> None:
+    shown = convert_to_openai_tool(update_balance)["function"]
+
+    assert (shown["name"], shown["description"]) == ("update_balance", "Add to a balance by reading and writing it.")
+    assert shown["parameters"]["required"] == ["account", "amount"]
+
+
+class Coat(FrozenModel):
+    what: str
+
+
+async def test_a_tool_runs_only_with_the_lifespan_of_its_toolset(
+    sagas: Countermand, temporal_local: Client, tmp_path: Path
+) -> None:
+    connection = ContextVar[list[str]]("connection")
+    rack: list[str] = []
+
+    @asynccontextmanager
+    async def connect() -> AsyncGenerator[None]:
+        with bound(connection, rack):
+            yield
+
+    @compensable(undo=lambda: None)
+    async def hang_up(_call: StepContext, args: Coat) -> Coat:
+        connection.get().append(args.what)
+        return args
+
+    tools = Toolset(hang_up, lifespan=connect)
+
+    with pytest.raises(ToolDeclarationError, match="needs a lifespan: pass its toolset to Countermand"):
+        async with sagas.transaction():
+            await hang_up.ainvoke({"what": "cape"})
+    settings = settings_for(temporal_local, tmp_path)
+    async with Countermand(tools, name=tmp_path.name, settings=settings) as connected, connected.transaction():
+        await hang_up.ainvoke({"what": "coat"})
+
+    assert rack == ["coat"]
+
+
+def test_a_tool_that_runs_only_as_a_step_is_no_undo() -> None:
+    with pytest.raises(ToolDeclarationError, match="can't be an undo"):
+        compensable(undo=update_balance)

@@ -1,0 +1,243 @@
+# The lambdas here have no annotations.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false
+"""The obvious declaration works with the habits of real APIs, and an undo never removes what may be somebody else's."""
+
+import asyncio
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from datetime import timedelta
+from itertools import count
+from typing import Any
+
+import pytest
+from langchain_core.tools import ToolException
+
+from countermand import Countermand, Execution, Guarantees, SagaRolledBack, ToolRefused, compensable, restorable
+from countermand.operations import ResidualAction, ResidualDecision, decide
+from countermand.testing import CheckFailed, InjectedFault, check
+from countermand.tools.adapters.saga_tool import SagaTool
+from tests.integration.tools.restorable.test_restorable import conflicts, rolled_back
+from tests.support.tracker import PROMPT
+
+Fields = dict[str, Any]
+
+
+def replace_fields(stored: Fields, value: Fields) -> None:
+    stored.update(value)
+    for name in [name for name in value if value[name] is None]:
+        del stored[name]
+
+
+def merge_patch(stored: Fields, value: Fields) -> None:
+    for name, inner in value.items():
+        if isinstance(inner, dict):
+            merge_patch(stored.setdefault(name, {}), inner)
+        else:
+            replace_fields(stored, {name: inner})
+
+
+def updating(
+    stored: Fields,
+    change: Callable[..., object],
+    write: Callable[[Fields, Fields], object] = replace_fields,
+    **options: Any,
+) -> SagaTool:
+    declared: Any = {"read": lambda: deepcopy(stored), "locks": uuid.uuid4().hex, "guarantees": PROMPT, **options}
+    return restorable(write=lambda value: write(stored, value), **declared)(change)
+
+
+@pytest.mark.parametrize("write", [replace_fields, merge_patch])
+@pytest.mark.parametrize("before", [{}, {"labels": {"app": "web"}}, {"labels": {"tier": "0"}}])
+def test_a_persons_key_in_a_nested_object_stays(
+    sagas: Countermand, write: Callable[[Fields, Fields], None], before: Fields
+) -> None:
+    stored = {"name": "web", **deepcopy(before)}
+
+    def set_tier(tier: str) -> None:
+        merge_patch(stored, {"labels": {"tier": tier}})
+
+    tool = updating(stored, set_tier, write, fields=["labels"])
+    report = rolled_back(sagas, lambda: tool("1"), lambda: merge_patch(stored, {"labels": {"team": "shop"}}))
+
+    assert (report.state, stored["labels"]) == ("compensated", {**before.get("labels", {}), "team": "shop"})
+
+
+@pytest.mark.parametrize("theirs", [{"tier": "2"}, "none"])
+def test_a_nested_conflict_names_its_path(sagas: Countermand, theirs: object) -> None:
+    stored: Fields = {"labels": {"tier": "0"}}
+
+    def drop_tier() -> None:
+        stored["labels"] = {}
+
+    report = rolled_back(sagas, updating(stored, drop_tier), lambda: stored.update(labels=theirs))
+
+    assert ([name for name, *_ in conflicts(report)], stored) == (["labels.tier"], {"labels": theirs})
+
+
+@pytest.mark.parametrize("field", ["titel", "heading"])
+def test_a_wrong_name_in_fields_is_never_taken_for_an_absent_field(sagas: Countermand, field: str) -> None:
+    stored = {"title": "first"}
+
+    def rename(text: str) -> None:
+        stored["title"] = text
+
+    def call() -> None:
+        with suppress(ToolRefused):
+            updating(stored, rename, fields=[field])("ours")
+
+    report = rolled_back(sagas, call)
+
+    expected = ("compensated", "first") if field == "titel" else ("needs_attention", "ours")
+    assert (report.state, stored["title"]) == expected
+
+
+def test_a_field_that_its_provider_sets_gets_advice(sagas: Countermand) -> None:
+    stored = {"title": "first", "updated_at": "09:00"}
+
+    def rename(title: str) -> None:
+        stored.update(title=title, updated_at="09:01")
+
+    report = rolled_back(sagas, lambda: updating(stored, rename)("ours"), lambda: stored.update(updated_at="09:02"))
+
+    (residual,) = report.residuals
+    assert ("fields=" in residual.message, "somebody else" in residual.message) == (True, False)
+
+
+def test_an_error_after_the_write_is_not_presumed_to_be_a_refusal(sagas: Countermand) -> None:
+    stored = {"title": "first"}
+
+    def rename(title: str) -> None:
+        stored["title"] = title
+        raise ToolException("the notification has failed")
+
+    report = rolled_back(sagas, lambda: updating(stored, rename)("ours"))
+
+    assert (report.state, stored) == ("compensated", {"title": "first"})
+
+
+@pytest.mark.parametrize("returns_object", [True, False])
+def test_a_new_object_is_recognized_although_its_value_is_normalized(
+    sagas: Countermand, *, returns_object: bool
+) -> None:
+    contacts: dict[int, Fields] = {}
+
+    @compensable(undo=lambda result: contacts.pop(result["id"]), read=lambda result: contacts.get(result["id"]))
+    def add_contact(address: str) -> Fields:
+        contacts[1] = {"id": 1, "address": address.lower().replace("-", "")}
+        return dict(contacts[1]) if returns_object else {"id": 1}
+
+    report = rolled_back(sagas, lambda: add_contact("555-0100" if returns_object else "Ada@example.test"))
+
+    assert (report.state, contacts) == ("compensated", {})
+
+
+@pytest.mark.parametrize(
+    ("existing", "state"), [(None, "compensated"), ("gold", "compensated"), ("basic", "needs_attention")]
+)
+def test_an_object_that_existed_before_its_creation_is_never_deleted(
+    sagas: Countermand, existing: str | None, state: str
+) -> None:
+    email = f"{uuid.uuid4().hex}@example.test"
+    customers = {email: {"plan": existing}} if existing else {}
+
+    @compensable(undo=lambda email: customers.pop(email, None), read=lambda email: deepcopy(customers.get(email)))
+    def sign_up(email: str, plan: str) -> None:
+        customers[email] = {"plan": plan}
+
+    report = rolled_back(sagas, lambda: sign_up(email, "gold"))
+
+    assert (report.state, email in customers) == (state, existing is not None)
+
+
+@pytest.mark.parametrize("kind", ["read", "probe"])
+async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_operator_decides(
+    sagas: Countermand, kind: str
+) -> None:
+    stored = {"replicas": 2}
+    is_reported = False
+
+    def scale(replicas: int) -> None:
+        raise TimeoutError(replicas)
+
+    def read() -> Fields:
+        nonlocal is_reported
+        if is_reported:
+            is_reported = False
+            stored["replicas"] = 10
+        return dict(stored)
+
+    def run() -> str:
+        nonlocal is_reported
+        with suppress(SagaRolledBack), sagas.transaction() as saga:
+            tool(10)
+        is_reported = True
+        while sagas.report(saga.id).state == "compensating":
+            continue
+        return saga.id
+
+    options: Any = {
+        "guarantees": Guarantees(late_calls_within=timedelta(seconds=3)),
+        "execution": Execution(max_attempts=1),
+    }
+    by_probe = compensable(
+        undo=lambda: stored.update(replicas=2), probe=lambda replicas: read()["replicas"] == replicas, **options
+    )
+    tool = updating(stored, scale, read=read, **options) if kind == "read" else by_probe(scale)
+
+    saga_id = await asyncio.to_thread(run)
+    assert ([each.status for each in (await sagas.areport(saga_id)).residuals], stored["replicas"]) == (
+        ["in_doubt"],
+        10,
+    )
+
+    await decide(await sagas.client(), saga_id, ResidualDecision(step_no=1, choice=ResidualAction.OVERWRITE, by="ada"))
+    assert stored["replicas"] == 2
+
+
+@pytest.mark.parametrize(
+    ("during", "afterwards", "state", "stock"),
+    [
+        (0, 0, "compensated", 10),
+        (-1, 0, "needs_attention", 8),
+        (0, 1, "needs_attention", 10),
+        (0, -1, "needs_attention", 8),
+    ],
+)
+def test_a_counter_is_restored_only_if_nobody_else_has_changed_it(
+    sagas: Countermand, during: int, afterwards: int, state: str, stock: int
+) -> None:
+    stored = {"stock": 10}
+
+    def reserve(quantity: int) -> None:
+        stored["stock"] += during - quantity
+
+    report = rolled_back(
+        sagas, lambda: updating(stored, reserve)(1), lambda: stored.update(stock=stored["stock"] + afterwards)
+    )
+
+    assert (report.state, stored["stock"], report.steps[0].verified) == (state, stock, False)
+
+
+@pytest.mark.parametrize("flaw", ["counter", "does not show"])
+def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
+    stored = {"likes": 0}
+    reads = count(1)
+
+    def like() -> None:
+        stored["likes"] += 1
+
+    def read() -> Fields:
+        return {"likes": 0} if flaw != "counter" and next(reads) == 2 else dict(stored)
+
+    tool = updating(stored, like, read=read)
+    own = Countermand(tool, name=uuid.uuid4().hex)
+
+    def run() -> None:
+        with own.transaction():
+            tool()
+
+    with pytest.raises(CheckFailed, match=flaw):
+        check(own, run, state=lambda: stored, faults=[InjectedFault.OTHER_CUSTOMERS])

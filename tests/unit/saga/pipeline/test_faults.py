@@ -1,0 +1,157 @@
+"""The kind of fault behind the errors of real HTTP clients and SDKs."""
+
+import socket
+import urllib.request
+from collections.abc import Callable, Generator
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+from typing import Any
+
+import httpx
+import pytest
+import requests
+from botocore.exceptions import ClientError
+from requests.adapters import HTTPAdapter
+from urllib3.util.retry import Retry
+
+from countermand import Guarantees, ToolRefused
+from countermand.saga.model.default_timeouts import parse_retry_after
+from countermand.saga.model.errors import FaultKind
+from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of, was_never_sent
+from countermand.tools.raised_errors import ToolErrorClassifier
+from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider, with_httpx
+
+AT_ONCE = timedelta(milliseconds=10)
+
+
+def with_urllib(url: str) -> None:
+    urllib.request.urlopen(url, data=b"", timeout=10).close()  # noqa: S310 - the local provider
+
+
+WRITES = {name: write for name, (write, _) in CLIENTS.items()} | {"urllib": with_urllib}
+
+
+@pytest.fixture
+def provider() -> Generator[Provider]:
+    with open_provider() as running:
+        yield running
+
+
+@pytest.fixture
+def closed_url() -> Generator[str]:
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{deaf.getsockname()[1]}"
+
+
+def error_of(write: Callable[[str], object], url: str) -> BaseException:
+    with pytest.raises(Exception) as raised:  # noqa: PT011 - each client has its own
+        write(url)
+    if isinstance(raised.value, urllib.request.HTTPError):
+        raised.value.close()
+    return raised.value
+
+
+@pytest.mark.parametrize("client", WRITES)
+def test_a_refused_connection_was_never_sent(client: str, closed_url: str) -> None:
+    error = error_of(WRITES[client], closed_url)
+
+    assert classify(error, duration=AT_ONCE) is FaultKind.REJECTED
+    assert was_never_sent(error, None)
+
+
+@pytest.mark.parametrize("client", WRITES)
+@pytest.mark.parametrize(
+    ("status", "kind"),
+    [
+        (429, FaultKind.REJECTED),
+        (503, FaultKind.REJECTED),
+        (500, FaultKind.UNANSWERED),
+        (NO_ANSWER, FaultKind.UNANSWERED),
+        (409, FaultKind.UNRECOGNIZED),
+        (400, FaultKind.PERMANENT),
+    ],
+)
+def test_an_answer_is_classified_by_its_status(client: str, provider: Provider, status: int, kind: FaultKind) -> None:
+    provider.statuses = [status]
+
+    error = error_of(WRITES[client], provider.url)
+
+    assert classify(error, duration=AT_ONCE) is kind
+    assert not was_never_sent(error, None)
+    assert retry_after_of(error) == (None if status == NO_ANSWER else timedelta(seconds=1))
+
+
+@pytest.mark.parametrize(("client", "seconds"), [("boto3", 0.5), ("stripe", 0.5), ("httpx", 5), ("requests", 5)])
+def test_a_rejection_that_left_time_for_a_retry_may_follow_an_effect(
+    client: str, closed_url: str, seconds: float
+) -> None:
+    error = error_of(WRITES[client], closed_url)
+
+    assert classify(error, duration=timedelta(seconds=seconds)) is FaultKind.UNANSWERED
+
+
+def test_a_connect_timeout_takes_its_time() -> None:
+    assert classify(httpx.ConnectTimeout("no route"), duration=timedelta(seconds=5)) is FaultKind.REJECTED
+
+
+def test_a_rejection_after_a_retry_by_urllib3_may_follow_an_effect(provider: Provider) -> None:
+    provider.statuses = [NO_ANSWER, 429]
+    with requests.Session() as session:
+        session.mount("http://", HTTPAdapter(max_retries=Retry(1, allowed_methods=None, raise_on_status=False)))
+
+        error = error_of(lambda url: session.post(url, timeout=10).raise_for_status(), provider.url)
+
+    assert (classify(error, duration=AT_ONCE), provider.effects) == (FaultKind.UNANSWERED, 1)
+
+
+@pytest.mark.parametrize("is_refusal_last", [True, False])
+def test_a_tools_own_retry_hides_no_request(provider: Provider, closed_url: str, is_refusal_last: bool) -> None:
+    provider.statuses = [NO_ANSWER]
+    first, second = (provider.url, closed_url) if is_refusal_last else (closed_url, provider.url)
+
+    def write_twice(_url: str) -> None:
+        try:
+            with_httpx(first)
+        except httpx.TransportError:
+            with_httpx(second)
+
+    error = error_of(write_twice, "")
+
+    assert not was_never_sent(error, None)
+    assert classify(error, duration=AT_ONCE) is FaultKind.UNANSWERED
+
+
+def test_a_refused_read_says_nothing_of_an_earlier_write(closed_url: str) -> None:
+    assert not was_never_sent(error_of(lambda url: requests.get(url, timeout=10), closed_url), None)
+
+
+def aws_error(code: str, retries: int) -> ClientError:
+    response: Any = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": 400, "RetryAttempts": retries}}
+    return ClientError(response, "CreateUser")
+
+
+def test_throttling_by_aws_is_a_rejection_despite_its_status() -> None:
+    assert classify(aws_error("ThrottlingException", retries=0), duration=AT_ONCE) is FaultKind.REJECTED
+
+
+@pytest.mark.parametrize(("retries", "is_refusal"), [(0, True), (1, False)])
+def test_the_refusal_of_a_clients_retry_may_follow_an_effect(retries: int, is_refusal: bool) -> None:
+    rules = ToolErrorClassifier(refusals=(ClientError,), guarantees=Guarantees())
+
+    assert isinstance(rules.judge(aws_error("EntityAlreadyExists", retries)), ToolRefused) is is_refusal
+
+
+@pytest.mark.parametrize("value", ["20", 20, 19.9])
+def test_retry_after_may_be_a_field_of_the_error(value: object) -> None:
+    error: Any = Exception()
+    error.retry_after = value
+
+    assert retry_after_of(error) == timedelta(seconds=20)
+
+
+def test_retry_after_may_be_a_date() -> None:
+    delay = parse_retry_after(format_datetime(datetime.now(UTC) + timedelta(minutes=2), usegmt=True))
+
+    assert delay is not None
+    assert timedelta(minutes=1) < delay <= timedelta(minutes=2)

@@ -1,0 +1,188 @@
+"""With which tool a process undoes the call of another, and when it warns that there is none."""
+
+import sys
+import uuid
+from collections.abc import Callable
+from types import FunctionType, ModuleType
+from typing import Any, NoReturn
+
+import pytest
+from langgraph.prebuilt import ToolNode
+from typing_extensions import override
+
+from countermand import Countermand, Toolset, compensable
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.tools import name_index
+from countermand.tools.adapters.saga_tool import SagaTool
+from countermand.tools.registry import ToolRegistry
+from tests.support.own_graphs import chain
+
+NewTool = Callable[[], SagaTool]
+RunModule = Callable[..., dict[str, Any]]
+
+
+@pytest.fixture
+def new_tool() -> NewTool:
+    """Makes tools that have one name, and an account each."""
+    name = f"book_{uuid.uuid4().hex}"
+
+    def make() -> SagaTool:
+        account: list[str] = []
+
+        def book(what: str) -> None:
+            account.append(what)
+
+        def cancel(what: str) -> None:
+            account.remove(what)
+
+        book.__name__ = name
+        return compensable(undo=cancel)(book)
+
+    return make
+
+
+@pytest.fixture
+def run_module(new_tool: NewTool) -> RunModule:
+    """Runs source code as a module with an application of its own, and returns the module's variables."""
+
+    def run(source: str, **given: object) -> dict[str, Any]:
+        variables = globals() | {"__file__": uuid.uuid4().hex, "sagas": Countermand(name="app")}
+        # The factory is a function of that module.
+        variables["new_tool"] = FunctionType(new_tool.__code__, variables, closure=new_tool.__closure__)
+        variables.update(given)
+        exec(source, variables)  # noqa: S102
+        return variables
+
+    return run
+
+
+def agent_with(tool: SagaTool) -> Any:
+    return chain(ToolNode([tool]))
+
+
+WRAP = "book = new_tool(); sagas.wrap(agent_with(book))"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        WRAP,
+        "book = new_tool(); sagas.wrap(chain(agent_with(book)))",
+        "book = new_tool(); (lambda: sagas.wrap(agent_with(book)))()",
+        "tools = Toolset(new_tool()); sagas.wrap(agent_with(*tools.declared))",
+    ],
+)
+def test_wrap_registers_a_module_level_tool(run_module: RunModule, source: str) -> None:
+    assert len(run_module(source)["sagas"].tools) == 1
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "sagas.wrap(agent_with(new_tool()))",
+        "cache = {'alice': new_tool()}; sagas.wrap(agent_with(cache['alice']))",
+        "cache = []\ndef serve(): cache.append(new_tool()); sagas.wrap(agent_with(*cache))\nserve()",
+        "alice, bob = new_tool(), new_tool(); sagas.wrap(agent_with(alice))",
+        f"for user in ('alice', 'bob'): {WRAP}",
+    ],
+)
+def test_wrap_does_not_register_the_tool_of_one_user(run_module: RunModule, new_tool: NewTool, source: str) -> None:
+    assert run_module(source)["sagas"].tools.find(new_tool().name) is None
+
+
+@pytest.mark.parametrize("source", [WRAP, "book = new_tool()"])
+def test_an_ambiguous_name_is_not_guessed_until_one_is_added(run_module: RunModule, source: str) -> None:
+    sagas = Countermand(name="app")
+    first = run_module(WRAP, sagas=sagas)["book"]
+    second = run_module(source, sagas=sagas)["book"]
+    assert sagas.tools.find(second.name) is None
+
+    sagas.add(first)
+    assert sagas.tools.find(first.name) is first.declaration
+
+
+def test_two_applications_each_have_their_own_tool_of_one_name(run_module: RunModule) -> None:
+    for module in [run_module(WRAP), run_module(WRAP)]:
+        assert module["sagas"].tools.declared == [module["book"]]
+
+
+def test_a_script_that_imports_itself_has_its_tools_once(run_module: RunModule) -> None:
+    main = run_module(WRAP, __file__="app.py")
+    imported = run_module(WRAP, __file__="app.py", sagas=main["sagas"])["book"]
+
+    assert main["sagas"].tools.find(imported.name) is imported.declaration
+
+
+def test_a_cell_of_a_notebook_that_runs_again_replaces_its_tool(run_module: RunModule) -> None:
+    cell = "@compensable(undo=lambda: None)\ndef rent_skis(): ...\nsagas.wrap(agent_with(rent_skis))"
+    notebook = run_module(cell)
+    exec(cell, notebook)  # noqa: S102
+
+    assert notebook["sagas"].tools.declared == [notebook["rent_skis"]]
+
+
+def test_no_lazy_module_or_proxy_is_woken(run_module: RunModule, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Proxy:
+        @override
+        def __getattribute__(self, name: str) -> NoReturn:
+            raise AssertionError(name)
+
+    class Lazy(Proxy, ModuleType):  # pyright: ignore[reportUnsafeMultipleInheritance]
+        pass
+
+    assert run_module(WRAP, proxy=Proxy(), proxies=[Proxy()], lazy=Lazy("lazy"))["sagas"].tools
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "lazy", Lazy("lazy"))
+        assert Countermand().task_queue
+
+
+def test_add_registers_all_tools_of_a_graph(new_tool: NewTool) -> None:
+    sagas = Countermand(name="adding")
+    tool = new_tool()
+
+    sagas.add(chain(agent_with(tool)))
+
+    assert sagas.tools.declared == [tool]
+
+
+def test_an_added_tool_is_replaced_only_after_a_close(new_tool: NewTool) -> None:
+    sagas = Countermand(name="adding")
+    second = new_tool()
+    sagas.add(new_tool())
+    with pytest.raises(ToolDeclarationError, match="another tool named"):
+        sagas.add(second)
+
+    sagas.close()
+    sagas.add(second)
+
+    assert sagas.tools.named(second.name) is second.declaration
+
+
+def test_only_a_tool_that_others_would_not_find_warns_and_only_once(
+    run_module: RunModule, new_tool: NewTool, caplog: pytest.LogCaptureFixture
+) -> None:
+    tool = run_module("reserve = new_tool()")["reserve"].declaration
+    ToolRegistry(Toolset(tool)).record_call(tool)
+    assert caplog.messages == []
+
+    registry = ToolRegistry(Toolset())
+    registry.record_call(tool)
+    registry.record_call(new_tool().declaration)
+
+    (warning,) = caplog.messages
+    assert tool.name in warning
+    assert warning.endswith("sagas.add(reserve)")
+    assert registry.find(tool.name) is tool
+    assert registry.is_missing_elsewhere(tool.name)
+
+
+def test_a_tool_that_a_namesake_would_undo_warns(new_tool: NewTool, caplog: pytest.LogCaptureFixture) -> None:
+    ToolRegistry(Toolset(new_tool())).record_call(new_tool().declaration)
+
+    assert "another tool of the same name" in caplog.text
+
+
+def test_the_tools_of_one_factory_are_one_variant_of_their_name(new_tool: NewTool) -> None:
+    tools = [new_tool(), new_tool()]
+
+    assert len(name_index.variants(tools[0].name)) == 1

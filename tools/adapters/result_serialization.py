@@ -1,0 +1,356 @@
+"""Records whatever a LangChain tool returns, so that its undo and a resumed graph get the same value.
+
+A saga stores a result as a JSON object, which people, models and policies can read. But JSON loses types: an undo that
+expects a ``Decimal`` must not get a string. So where JSON is not exact, the field ``EXACT_VALUE`` is added. For a tool
+without a return annotation, that gives::
+
+    returned             recorded fields          EXACT_VALUE
+    {"id": 7}            {"id": 7}                (absent: the JSON is exact)
+    (7, "ann")           {"result": [7, "ann"]}   ["literal", "(7, 'ann')"]
+    Decimal("9.90")      {"result": "9.90"}       ["msgpack", <LangGraph's format>, <the classes that it needs>...]
+    an SDK's object      its ``to_dict()``        ["converted", ""]: it is restored as a dict with attributes
+    an open connection   its text                 None: only the process that has the object can undo the call
+    (it was lost)        what a probe has found   ["found", ""]
+
+With an annotation such as ``-> Decimal`` or ``-> tuple[int, str]``, pydantic rebuilds the exact value from the JSON
+alone, and ``EXACT_VALUE`` is absent.
+"""
+
+import ast
+import base64
+import dataclasses
+import json
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from types import NoneType
+from typing import Any, TypeGuard, cast, get_args, get_origin, get_type_hints
+
+from langchain_core.documents import Document
+from langchain_core.load import Serializable
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.types import Command, Send
+from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
+from pydantic_core import to_json
+from typing_extensions import is_typeddict, override
+
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.serialization import EXACT_VALUE, difference
+from countermand.saga.model.types import JsonObject
+from countermand.tools.callbacks import hints_of
+from countermand.tools.results import ResultSerializer, as_text, has_fields_as_dict
+
+_WRAPPED = "result"
+"""The field that holds a value which is not a JSON object."""
+
+# The formats of ``EXACT_VALUE``.
+_LITERAL = "literal"
+_PACKED = "msgpack"
+_CONVERTED = "converted"
+_FOUND = "found"
+
+_ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
+"""In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
+
+
+class UntypedResult(BaseModel):
+    """The result of a tool without a result model: the fields of an object, or any other value as ``result``."""
+
+    model_config = ConfigDict(frozen=True, extra="allow")
+
+
+def results_for(annotation: object, pick: Callable[[Any], object] | None = None) -> ResultSerializer:
+    """Return the serializer for values of this return annotation, or the part that ``pick`` selects."""
+    if pick is not None:
+        return AnyResultSerializer(hints_of(pick).get("return", Any), pick)
+    if _is_plain_model(annotation):
+        return ResultSerializer(annotation)
+    return AnyResultSerializer(annotation)
+
+
+def _is_plain_model(annotation: object) -> TypeGuard[type[BaseModel]]:
+    """Whether an annotation is a pydantic model that a saga can record as it is.
+
+    A ``RootModel`` may not be a JSON object. LangChain's own classes, such as messages, are left to LangGraph's format.
+    """
+    if not isinstance(annotation, type):
+        return False
+    return issubclass(annotation, BaseModel) and not issubclass(annotation, Serializable | RootModel)
+
+
+class AnyResultSerializer(ResultSerializer):
+    """Keeps a value as JSON; where that loses its types, also in the format of LangGraph's checkpoints.
+
+    That format names the classes to call, and a recorded value may be forged. So it can only choose among the classes
+    of the return annotation, those that the tool has returned in this process, and a fixed list.
+    """
+
+    def __init__(self, annotation: object, pick: Callable[[Any], object] = lambda value: value) -> None:
+        super().__init__(UntypedResult)
+        self._pick = pick
+        self._annotation = annotation
+        # An undo can ask for a field by name only if every result has it: those of a TypedDict or of a dataclass.
+        self.fields = set(getattr(annotation, "__required_keys__", ()))
+        if dataclasses.is_dataclass(annotation):
+            self.fields = {field.name for field in dataclasses.fields(annotation)}
+
+        # These are the only classes that a recorded value may instantiate.
+        self._classes = {_name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
+
+        # If pydantic does not know the annotation's type, the JSON is read as plain values.
+        self._adapter: TypeAdapter[Any] = TypeAdapter(Any)
+        with suppress(PydanticUserError):
+            self._adapter = TypeAdapter(cast("Any", annotation))
+
+    @override
+    def record(self, value: object) -> BaseModel:
+        """Record a value in the first form that is exact: JSON, a literal, LangGraph's format; or else converted.
+
+        The effect has happened, so no error of a validator, a comparison or a conversion may lose its record.
+        """
+        if isinstance(value, UntypedResult):
+            # The value is a record already.
+            return value
+        value = self._pick(value)
+        fields = _as_fields(as_json(value))
+
+        with suppress(Exception):
+            restored = self._from_json(fields)
+            is_json_exact = type(restored) is type(value) and restored == value
+            if is_json_exact:
+                return UntypedResult.model_validate(fields)
+
+        packed = self._packed(value)
+        # A literal is preferred, because LangGraph's format turns tuples, such as rows, into lists.
+        exact = _as_literal(value) or packed
+        if exact is None:
+            with suppress(Exception):
+                fields = _as_fields(json.loads(to_json(value, fallback=_converted)))
+                exact = [_CONVERTED, ""]
+        return UntypedResult.model_validate({**fields, EXACT_VALUE: exact})
+
+    @override
+    def record_found(self, found: JsonValue) -> BaseModel | None:
+        if Command in _declared_classes(self._annotation):
+            # The graph would continue without the tool's update of its state.
+            return None
+        return UntypedResult.model_validate({**_as_fields(found), EXACT_VALUE: [_FOUND, ""]})
+
+    def _restore_found(self, fields: JsonObject) -> object:
+        """Give what a probe has found the type of the tool's result. Raises ``ToolRefused`` if it has no such form."""
+        if self._annotation in (None, NoneType):
+            return None
+        found = _unwrapped(fields)
+        if found is not None:
+            if self._annotation is str:
+                return as_text(found)
+            with suppress(ValidationError):
+                return self._from_json(fields)
+        raise ToolRefused("the call has had its effect, but its result was lost: let a probe return that result")
+
+    def _packed(self, value: object) -> list[str] | None:
+        """Encode a value in LangGraph's format, and allow its classes from now on. None if the format can't hold it."""
+        try:
+            # LangGraph has other formats for bare bytes and None. In a list, every value is packed in the same way.
+            _, packed = JsonPlusSerializer().dumps_typed([value])
+            classes = {_name_of(returned): returned for returned in _classes_in(value)}
+        except (TypeError, ValueError):
+            return None
+        self._classes = self._classes | classes
+        return [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
+
+    @override
+    def restore(self, recorded: BaseModel) -> object:
+        fields = recorded.model_dump()
+        if EXACT_VALUE not in fields:
+            try:
+                return _require_unchanged(fields, self._from_json(fields))
+            except ValidationError as error:
+                raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
+
+        exact = fields.pop(EXACT_VALUE)
+        if exact is None:
+            raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
+        kind, encoded, *class_names = exact
+        if kind == _FOUND:
+            return self._restore_found(fields)
+        if kind == _CONVERTED:
+            return as_plain(recorded)
+        if kind == _LITERAL:
+            return ast.literal_eval(encoded)
+
+        value = self._unpacked(encoded, class_names)
+        if class_names:
+            # A class may have changed since the value was recorded.
+            return _require_unchanged(fields, value)
+        return value
+
+    def _unpacked(self, encoded: str, class_names: Iterable[str]) -> object:
+        """Decode a value from LangGraph's format, which may instantiate only the classes that this tool allows."""
+        if unknown := set(class_names) - self._classes.keys():
+            # An undo is retried: the process that made the call, or a later deployment, may know the class.
+            raise ToolUnavailable(f"the call's result contains a {min(unknown)}: add it to the tool's return type")
+        serializer = JsonPlusSerializer(allowed_msgpack_modules=[*self._classes.values()])
+        (value,) = serializer.loads_typed((_PACKED, base64.b64decode(encoded)))
+        return value
+
+    @override
+    def schema(self) -> JsonObject:
+        schema: JsonObject = {}
+        with suppress(PydanticUserError):
+            schema = self._adapter.json_schema()
+        if "properties" in schema:
+            # The result is an object with known fields, which are recorded as they are.
+            return schema
+
+        # Any other result is recorded in the field ``_WRAPPED``. If its shape is unknown, a dry run makes up a text,
+        # from which the model still learns that the call was planned.
+        has_unknown_shape = schema.get("type", "object") == "object"
+        value: JsonObject = {"type": "string"} if has_unknown_shape else schema
+        return {"type": "object", "properties": {_WRAPPED: value}, "$defs": schema.get("$defs", {})}
+
+    def _from_json(self, fields: JsonObject) -> object:
+        """Rebuild a value from its recorded fields alone, as the return annotation describes it."""
+        return self._adapter.validate_json(json.dumps(_unwrapped(fields)))
+
+
+class _SdkObjectProxy(dict[str, object]):
+    """Stands for an SDK's object in a process that does not have it: its fields are attributes too."""
+
+    def __getattr__(self, name: str) -> object:
+        if name not in self:
+            raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: declare record=")
+        return self[name]
+
+
+def is_lost(recorded: JsonObject) -> bool:
+    """Whether a record stands for a result that was lost, and has only what a probe has found instead."""
+    return recorded.get(EXACT_VALUE) == [_FOUND, ""]
+
+
+def as_plain(recorded: BaseModel) -> object:
+    """A recorded value without its classes: its objects are dicts whose keys are attributes too."""
+    value = _unwrapped(recorded.model_dump(exclude={EXACT_VALUE}))
+    # The round trip through text applies the hook to the objects at every depth.
+    return json.loads(json.dumps(value), object_hook=_SdkObjectProxy)
+
+
+def _as_literal(value: object) -> list[str] | None:
+    """Encode a value as a Python literal; None unless evaluating that literal gives an equal value."""
+    with suppress(Exception):
+        literal = ascii(value)
+        if ast.literal_eval(literal) == value:
+            return [_LITERAL, literal]
+    return None
+
+
+def _converted(value: object) -> object:
+    """Return the data of an SDK's object or of a NumPy value. Raises ``TypeError`` for any other object."""
+    convertible: Any = value
+    if hasattr(type(value), "model_dump"):
+        return convertible.model_dump()
+    if has_fields_as_dict(value):
+        return convertible.to_dict()
+    if hasattr(type(value), "tolist"):
+        return convertible.tolist()
+    raise TypeError(f"a {type(value).__name__} has no data to record")
+
+
+def _as_fields(plain: JsonValue) -> JsonObject:
+    """Convert a JSON value to the fields of a record, which is always an object. ``_unwrapped`` reverses this."""
+    if not isinstance(plain, dict):
+        return {_WRAPPED: plain}
+    # An object is wrapped too if it could be mistaken for a wrapper, or has the field that we reserve.
+    is_ambiguous = plain.keys() == {_WRAPPED} or EXACT_VALUE in plain
+    return {_WRAPPED: plain} if is_ambiguous else plain
+
+
+def _unwrapped(fields: JsonObject) -> JsonValue:
+    """The value that ``_as_fields`` was given."""
+    return fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields
+
+
+def _require_unchanged(fields: JsonObject, restored: object) -> object:
+    """Return ``restored`` if it matches the recorded fields, and otherwise raise ``ToolRefused``.
+
+    If a deployment has renamed a field of the result's class, the undo could silently get that field's default.
+    """
+    stored = _unwrapped(fields)
+    read = as_json(restored)
+    # The first comparison finds a field that is lost, and the second a value that has changed.
+    changed = difference(stored, read, values=False) or difference(stored, read, values=True)
+    if changed:
+        raise ToolRefused(f"the call's result can't be read: {changed}")
+    return restored
+
+
+def _name_of(known: type) -> str:
+    return f"{known.__module__}.{known.__name__}"
+
+
+def _declared_classes(annotation: object) -> set[type]:
+    """Return the models, dataclasses, enums and similar classes in an annotation, including those of nested fields."""
+    classes: set[type] = set()
+    hints = [annotation]
+    while hints:
+        hint = hints.pop()
+        if isinstance(hint, Enum):
+            # The arguments of a ``Literal`` can be members of an enumeration.
+            hints.append(type(hint))
+        else:
+            hints += get_args(hint)
+
+        # The origin of a generic such as ``Page[Order]`` is ``Page``.
+        origin = get_origin(hint) or hint
+        if not isinstance(origin, type) or origin in classes:
+            continue
+        if _is_restored(origin) or is_typeddict(origin):
+            classes.add(origin)
+            hints += _hints_of_fields(origin)
+    return classes
+
+
+def _hints_of_fields(record: type[object]) -> list[object]:
+    """The annotations of the fields of a model, dataclass, named tuple or TypedDict."""
+    if issubclass(record, BaseModel):
+        return [field.annotation for field in record.model_fields.values()]
+    try:
+        return [*get_type_hints(record).values()]
+    except NameError:
+        # The annotations name something that is imported only for type checkers.
+        return []
+
+
+def _classes_in(value: object) -> Iterator[type]:
+    """Yield the classes of the models, dataclasses, enums and similar objects in a value, recursively."""
+    if _is_restored(type(value)):
+        yield type(value)
+
+    parts: Iterable[object] = ()
+    if isinstance(value, Mapping):
+        parts = [*cast("Mapping[object, object]", value).items()]
+    elif isinstance(value, list | tuple | set | frozenset | deque | BaseModel):
+        parts = cast("Iterable[object]", value)
+    elif dataclasses.is_dataclass(value):
+        parts = [getattr(value, field.name) for field in dataclasses.fields(value)]
+    elif isinstance(value, Send):
+        parts = [value.arg]
+    for part in parts:
+        yield from _classes_in(part)
+
+
+def _is_restored(kind: type[object]) -> bool:
+    """Whether LangGraph's deserializer instantiates this class: a model, secret, named tuple, enum or dataclass."""
+    has_method = any(hasattr(kind, name) for name in ("model_dump", "dict", "get_secret_value", "_asdict"))
+    return has_method or issubclass(kind, Enum) or dataclasses.is_dataclass(kind)
+
+
+def as_json(value: object) -> JsonValue:
+    """Convert any value to JSON, using text for whatever JSON can't represent."""
+    try:
+        return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
+    except ValueError:
+        return ascii(value)

@@ -1,0 +1,398 @@
+"""Builds a ``SagaTool`` from a LangChain tool, a plain function or a ``ToolSpec``.
+
+This is what a decorator does with the function below it. A tool is needed in two forms. The model and the graph see a
+LangChain tool. The saga needs a ``ToolSpec``: models of the arguments and of the result, and functions for the call,
+its undo and its probe. ``declare`` derives the second form from the first, and joins both in a ``SagaTool``. For::
+
+    @compensable(undo=cancel)
+    def book(hotel: str, idempotency_key: str) -> Booking: ...
+
+the model sees only ``hotel``, the step supplies ``idempotency_key``, and ``Booking`` is recorded for ``cancel``.
+"""
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import replace
+from typing import Annotated, Any, get_args
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
+from langchain_core.tools import Tool as SimpleTool
+from pydantic import BaseModel, ConfigDict, create_model
+
+from countermand.saga.model.declaration_site import DeclarationSite
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.ids import is_key
+from countermand.saga.model.pending import Pending
+from countermand.saga.model.serialization import EXACT_VALUE
+from countermand.saga.model.tool_options import Cost, Guarantees, Trust
+from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, StepContext
+from countermand.tools import name_index
+from countermand.tools.adapters.call_context import on_application_loop, with_call_context
+from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
+from countermand.tools.adapters.json_schema import args_model
+from countermand.tools.adapters.result_serialization import results_for
+from countermand.tools.adapters.saga_tool import (
+    DECLARED,
+    InjectedStepParameters,
+    SagaTool,
+    SagaToolDefinition,
+    check_result,
+    run_detached,
+)
+from countermand.tools.adapters.typed_functions import bare_spec_of, is_typed
+from countermand.tools.callbacks import Function, UnknownParameter, arguments_of, call_function, hints_of
+from countermand.tools.declaration import ToolDeclaration, complete
+from countermand.tools.results import ResultSerializer, result_type
+
+
+def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
+    """Declare a tool of any form. Raises ``ToolDeclarationError``."""
+    check_supported()
+    if inspect.isroutine(target) and is_typed(target):
+        tool, bare = _adapt_spec(bare_spec_of(target, declared), target, declared)
+    else:
+        tool, bare = _adapt_tool(_as_tool(target), declared)
+
+    try:
+        spec = with_call_context(complete(bare.tool, _with_application_loop(bare.declared), bare.results))
+    except UnknownParameter as unknown:
+        if unknown.parameter in _unrecorded_arguments(tool, bare.parameters):
+            raise _asks_for_injected(unknown.role, unknown.parameter) from None
+        raise
+    callbacks = _callbacks_of(declared)
+    spec = replace(spec, site=DeclarationSite((bare.code, *callbacks)))
+    _check_asks_no_injected(tool, bare.parameters, callbacks)
+    if spec.outbox and not spec.needs_worker:
+        _check_needs_no_graph(tool)
+
+    # An argument of the tool with this name hides the saga's principal from the callbacks.
+    needs_principal = "principal" not in _argument_names(tool) and any(map(_requires_principal, callbacks))
+    return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
+
+
+def declare_typed(
+    tool: ToolSpec[ArgsT, ResultT], declared: ToolDeclaration | None = None
+) -> "SagaTool[ArgsT, ResultT]":
+    """Make a complete specification, such as that of a built-in tool, available to graphs."""
+    check_supported()
+    return _wrap(*_adapt_spec(tool, tool.forward, declared or ToolDeclaration(tool.effect, {})))
+
+
+def _adapt_spec(spec: ToolSpec, code: Function, declared: ToolDeclaration) -> tuple[BaseTool, SagaToolDefinition]:
+    """Give a specification the LangChain tool that shows it to a model. That tool has no code of its own."""
+    schema = spec.args.model_json_schema() | {"title": spec.name}
+    tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
+    parameters = InjectedStepParameters(keys=frozenset(), contexts=frozenset())
+    return tool, SagaToolDefinition(spec, code, ResultSerializer(spec.result), declared, parameters)
+
+
+def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, SagaToolDefinition]:
+    """Derive a specification with only the call from a LangChain tool, and hide the parameters that a step fills."""
+    _check_is_not_method(tool)
+    code = code_of(tool)
+    hints = hints_of(code)
+    argument_names = _argument_names(tool)
+    _check_config_argument(tool, argument_names, hints)
+
+    parameters = _step_parameters(tool, argument_names, hints)
+    tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
+    declared = _with_defaults(declared, tool, parameters)
+    returns = hints.get("return", Any)
+    results = results_for(result_type(returns), declared.record)
+    spec = ToolSpec(
+        name=tool.name,
+        description=tool.description,
+        effect=declared.effect,
+        args=_args_model(tool),
+        result=results.model,
+        forward=_forward(tool, parameters, results, declared),
+        needs_worker=False,
+    )
+    may_be_pending = Pending in (returns, *get_args(returns))
+    return tool, SagaToolDefinition(spec, code, results, declared, parameters, may_be_pending=may_be_pending)
+
+
+def _check_is_not_method(tool: BaseTool) -> None:
+    """Reject a decorator on a method in a class body, where ``self`` would be an argument of the tool."""
+    first_parameter = next(iter(inspect.signature(code_of(tool)).parameters), None)
+    if first_parameter == "self":
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
+            f"compensable(undo=client.cancel)(client.{tool.name})"
+        )
+
+
+def _argument_names(tool: BaseTool) -> Collection[str]:
+    """The names of the arguments in a tool's schema."""
+    if isinstance(tool.args_schema, dict):
+        return tool.args_schema.get("properties", {})
+    return tool.args
+
+
+def _check_config_argument(tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object]) -> None:
+    """Reject an ordinary argument named ``config``: ``StructuredTool`` uses that name for its ``RunnableConfig``."""
+    if not isinstance(tool, StructuredTool) or "config" not in argument_names:
+        return
+    # The annotation is compared as text, so that ``RunnableConfig | None`` counts too.
+    if "RunnableConfig" not in str(hints.get("config")):
+        raise ToolDeclarationError(f"tool {tool.name!r}: LangChain reserves the argument name 'config': rename it")
+
+
+def _step_parameters(
+    tool: BaseTool, argument_names: Collection[str], hints: Mapping[str, object]
+) -> InjectedStepParameters:
+    """Find the parameters that the step fills: an idempotency key by its name, a ``StepContext`` by its type."""
+    # The code's parameters count too, because a custom ``args_schema`` may leave out what the model must not pass.
+    names = {*argument_names, *inspect.signature(code_of(tool)).parameters}
+    return InjectedStepParameters(
+        keys=frozenset(name for name in names if is_key(name)),
+        contexts=frozenset(name for name in names if hints.get(name) is StepContext),
+    )
+
+
+def _with_defaults(declared: ToolDeclaration, tool: BaseTool, parameters: InjectedStepParameters) -> ToolDeclaration:
+    """Add to a declaration what follows from the tool itself, unless the user has declared otherwise."""
+    # A tool that takes an idempotency key is assumed to pass it on to its provider.
+    guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
+    # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
+    forwards = isinstance(tool.args_schema, dict)
+    return replace(declared, guarantees=guarantees, forwards=forwards)
+
+
+def _check_needs_no_graph(tool: BaseTool) -> None:
+    """Reject a tool with ``outbox=True`` that takes the graph's state or config: its call runs after the graph."""
+    if from_graph := _filled_by_graph(tool):
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} runs at the commit (outbox=True), when no graph can fill {from_graph[0]!r}: "
+            "replace that parameter with a StepContext"
+        )
+
+
+def _callbacks_of(declared: ToolDeclaration) -> list[Function]:
+    """All functions of a declaration whose parameters are filled by name, such as its undo and its probe."""
+    price = declared.cost.price if isinstance(declared.cost, Cost) else None
+    ownership_checks = declared.options.get("trust", Trust()).owns or {}
+
+    candidates = [declared.undo, declared.probe, price, *ownership_checks.values()]
+    callbacks: list[Function] = [callback for callback in candidates if callback]
+    if declared.access:
+        callbacks += declared.access.functions
+    return callbacks
+
+
+def _requires_principal(callback: Function) -> bool:
+    """Whether a callback takes ``principal``. With the default ``Principal()``, it also accepts an anonymous one."""
+    parameter = inspect.signature(callback).parameters.get("principal")
+    return parameter is not None and parameter.default != ANONYMOUS
+
+
+def _wrap(tool: BaseTool, definition: SagaToolDefinition) -> SagaTool:
+    """Create a ``SagaTool`` with the name, the schema and all other settings of ``tool``."""
+    name_index.record(definition.tool)
+    fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
+    fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
+    declared = SagaTool(**fields, wrapped=tool, definition=definition)
+    # Code that takes a model's description from the function's docstring would otherwise get that of the class.
+    vars(declared)["__doc__"] = tool.description
+    return declared
+
+
+def _with_application_loop(declared: ToolDeclaration) -> ToolDeclaration:
+    """Return a declaration whose functions run on the application's event loop if they are async."""
+
+    def wrapped(function: Function | None) -> Function | None:
+        return on_application_loop(function) if function else function
+
+    cost = declared.cost
+    if isinstance(cost, Cost):
+        cost = replace(cost, price=on_application_loop(cost.price))
+
+    access = declared.access
+    if access is not None:
+        access = replace(
+            access,
+            read=on_application_loop(access.read),
+            write=wrapped(access.write),
+            delete=wrapped(access.delete),
+            sets=wrapped(access.sets),
+        )
+
+    options = declared.options.copy()
+    trust = options.get("trust")
+    if trust and trust.owns:
+        owns: dict[str, Any] = {kind: on_application_loop(check) for kind, check in trust.owns.items()}
+        options["trust"] = replace(trust, owns=owns)
+
+    undo = wrapped(declared.undo)
+    probe = wrapped(declared.probe)
+    return replace(declared, undo=undo, probe=probe, cost=cost, access=access, options=options)
+
+
+def _as_tool(target: BaseTool | Function) -> BaseTool:
+    """Convert what a decorator was applied to into a LangChain tool that has an ``args_schema``."""
+    if isinstance(target, SagaTool):
+        raise ToolDeclarationError(f"tool {target.name!r} is already declared: keep one decorator")
+    if isinstance(target, BaseTool):
+        return _with_args_schema(target)
+
+    if inspect.isclass(target):
+        raise ToolDeclarationError(f"{target.__name__} is a class: declare a function, or an instance of a tool")
+    is_generator = inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target)
+    if not inspect.isroutine(target) or is_generator:
+        raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
+
+    # LangChain takes the description from the docstring, and rejects a function that has neither.
+    description = None if target.__doc__ else target.__name__
+    if inspect.iscoroutinefunction(target):
+        return StructuredTool.from_function(coroutine=target, description=description)
+    return StructuredTool.from_function(target, description=description)
+
+
+def _with_args_schema(tool: BaseTool) -> BaseTool:
+    """Give a tool an explicit schema. Otherwise LangChain would infer one from the ``_run`` of our ``SagaTool``."""
+    if tool.args_schema is not None:
+        return tool
+    # LangChain's plain ``Tool`` takes a single text, which it calls ``tool_input``.
+    schema = create_model(tool.name, tool_input=str) if isinstance(tool, SimpleTool) else tool.get_input_schema()
+    return tool.model_copy(update={"args_schema": schema})
+
+
+def _hide_arguments(tool: BaseTool, hidden: frozenset[str]) -> BaseTool:
+    """Return a tool whose schema does not show these arguments to the model."""
+    if not hidden:
+        return tool
+
+    schema: Any = tool.args_schema
+    if isinstance(tool.args_schema, dict):
+        properties = {name: field for name, field in schema["properties"].items() if name not in hidden}
+        required = [name for name in schema.get("required", ()) if name not in hidden]
+        schema = schema | {"properties": properties, "required": required}
+    else:
+        # A subclass redeclares them as injected, which LangChain does not show. They get a default, because the
+        # arguments are validated before the step exists.
+        injected: dict[str, Any] = dict.fromkeys(hidden, (Annotated[Any, InjectedToolArg], None))
+        schema = create_model(schema.__name__, __base__=schema, __doc__=schema.__doc__, **injected)
+    return tool.model_copy(update={"args_schema": schema})
+
+
+def _args_model(tool: BaseTool) -> type[BaseModel]:
+    """The arguments that a model chooses, and that the saga records."""
+    schema = tool.tool_call_schema
+    if isinstance(schema, type) and issubclass(schema, BaseModel):
+        # LangChain's model ignores unknown arguments, so a misspelled one in a plan would silently get its default.
+        # A subclass would inherit the JSON schema that LangChain has cached.
+        fields: dict[str, Any] = {name: (field.annotation, field) for name, field in schema.model_fields.items()}
+        config = schema.model_config | ConfigDict(extra="forbid")
+        return create_model(schema.__name__, __config__=config, __doc__=schema.__doc__, **fields)
+
+    # What is left is a JSON schema, or a model of pydantic 1, which is converted to one.
+    json_schema = schema if isinstance(schema, dict) else schema.schema()
+    return args_model(JSON_OBJECT.validate_python(json_schema), f"tool {tool.name!r}, arguments")
+
+
+def _check_asks_no_injected(tool: BaseTool, parameters: InjectedStepParameters, callbacks: list[Function]) -> None:
+    """Reject a callback's optional parameter that names an injected argument: it would silently get its default."""
+    injected = _unrecorded_arguments(tool, parameters)
+    for callback in callbacks:
+        for name, parameter in inspect.signature(callback).parameters.items():
+            # ``ToolCallback.of`` has already rejected a required parameter of that name.
+            if name in injected and parameter.default is not parameter.empty:
+                raise _asks_for_injected(f"tool {tool.name!r}: a function of its declaration", name)
+
+
+def _unrecorded_arguments(tool: BaseTool, parameters: InjectedStepParameters) -> frozenset[str]:
+    """The injected arguments of a tool, except those that the saga itself supplies."""
+    supplied_by_saga = {*parameters.keys, *parameters.contexts, "principal"}
+    return injected_names(tool) - supplied_by_saga
+
+
+def _asks_for_injected(role: str, name: str) -> ToolDeclarationError:
+    return ToolDeclarationError(
+        f"{role} asks for {name!r}, which is injected, and so is not recorded for an undo: remove that parameter. "
+        "For the user, take 'principal' and read principal.user; supply it from the run's context (not its state), "
+        "as in sagas.wrap(graph, principal=lambda runtime: Principal(user=runtime.context.user_id))"
+    )
+
+
+def _filled_by_graph(tool: BaseTool) -> list[str]:
+    """The parameters of a tool's code that only a running graph can fill, such as its state or its config."""
+    code = code_of(tool)
+    hints = hints_of(code)
+    injected = injected_names(tool)
+
+    names: list[str] = []
+    for name, parameter in inspect.signature(code).parameters.items():
+        is_config = hints.get(name) is RunnableConfig
+        is_required = parameter.default is parameter.empty
+        # An injected idempotency key is filled by the step.
+        if is_config or (name in injected and is_required and not is_key(name)):
+            names.append(name)
+    return names
+
+
+def _forward(
+    tool: BaseTool, parameters: InjectedStepParameters, results: ResultSerializer, declared: ToolDeclaration
+) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
+    """Build the function that runs the tool on a worker, without a graph: for plans and the outbox."""
+    from_graph = _filled_by_graph(tool)
+    run = on_application_loop(run_detached) if is_async(tool) else run_detached
+
+    async def forward(call: StepContext, args: BaseModel) -> BaseModel:
+        if from_graph:
+            raise ToolRefused(f"only a graph can fill its parameter {from_graph[0]!r}: take a StepContext instead")
+        given = _given_arguments(args)
+        arguments = _parse_unchanged(tool, given)
+
+        with declared.classifying_errors(results):
+            result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
+        return record_result(result, given, results, declared)
+
+    return forward
+
+
+def _given_arguments(args: BaseModel) -> dict[str, object]:
+    """A call's arguments, without those that are None only because the caller has left them out."""
+    # The model of a JSON schema has the one field ``root``, and fills in no defaults.
+    all_were_given = "root" in args.model_fields_set
+    return {
+        name: value
+        for name, value in arguments_of(args).items()
+        if value is not None or all_were_given or name in args.model_fields_set
+    }
+
+
+def _parse_unchanged(tool: BaseTool, given: Mapping[str, object]) -> dict[str, Any]:
+    """Validate recorded arguments with the tool's own schema. Refuses the call if a validator changes one of them."""
+    try:
+        arguments = parse(tool, given)
+    except ValueError as error:
+        raise ToolRefused(f"invalid arguments: {as_one_line(error)}") from error
+
+    for name, value in given.items():
+        if arguments.get(name, value) != value:
+            # The undo would get the recorded value, and not the one that had the effect.
+            raise ToolRefused(
+                f"the tool would convert its argument {name!r}, and its undo would get the original value: pass "
+                f"{name} as {arguments[name]!r}"
+            )
+    return arguments
+
+
+def record_result(
+    result: object, arguments: Mapping[str, object], results: ResultSerializer, declared: ToolDeclaration
+) -> BaseModel:
+    """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
+    check_result(result, arguments, results, declared)
+    recorded = results.record(result)
+    # ``AnyResultSerializer.record`` sets this field to None for a value that no other process could restore.
+    is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
+    if declared.undo_takes_result and is_unrecordable:
+        logging.getLogger("countermand").warning(
+            "a result of type %s can't be recorded, so only this process can undo its call: declare record=",
+            type(result).__name__,
+        )
+    return recorded
