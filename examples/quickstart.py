@@ -8,7 +8,7 @@ from countermand import Countermand, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel
 
 
-@compensable(undo=lambda result: print("cancelled", result))
+@compensable(undo=lambda result: print("cancelled", result), refusals=(ToolException,))
 @tool
 def book(item: str) -> str:
     """Book a flight, a hotel or a car."""

@@ -122,12 +122,7 @@ def _timeouts_of(step: SagaStep, *, can_retry: bool, expects_takeover: bool) -> 
 
 def _is_abandoned(step: SagaStep) -> bool:
     """Whether nothing waits for a call's result any more: it was stopped, or its process or its saga is ending."""
-    return (
-        step.scheduling.stopped_by_rollback
-        or step.scheduling.cancelled_by_client
-        or step.client.orphaned
-        or workflow.cancellation_reason() is not None
-    )
+    return step.scheduling.is_stopped or step.client.orphaned or workflow.cancellation_reason() is not None
 
 
 async def _send_again_if_lost(step: SagaStep, unanswered: ActivityError, timeouts: _AttemptTimeouts) -> StepOutput:

@@ -382,11 +382,7 @@ class ForwardRecovery:
         )
         with suppress(asyncio.CancelledError):
             await wait_until(
-                lambda: (
-                    not step.client.orphaned
-                    or step.scheduling.stopped_by_rollback
-                    or step.scheduling.cancelled_by_client
-                ),
+                lambda: not step.client.orphaned or step.scheduling.is_stopped,
                 within=within,
                 summary=f"step {step.no} waits for its run",
             )
@@ -401,12 +397,8 @@ class ForwardRecovery:
     def _restart_if_caller_is_blocked(self) -> None:
         """Keep waiting while a blocking attempt holds its caller anyway, since its client may yet retry and succeed."""
         attempt_runs = self._probed is not None and self._probed.attempt_runs
-        if (
-            self._timeout
-            and self._step.client_options.blocks_caller
-            and attempt_runs
-            and workflow.now() < self._blocked_until
-        ):
+        is_caller_blocked = self._step.client_options.blocks_caller and attempt_runs
+        if self._timeout and is_caller_blocked and workflow.now() < self._blocked_until:
             self._began = workflow.now()
 
     # The limits.

@@ -276,7 +276,7 @@ def _is_cancelled(step: SagaStep) -> bool:
 
     No exception shows the stop, because a running activity swallows its task's cancel.
     """
-    return (step.scheduling.stopped_by_rollback or step.scheduling.cancelled_by_client) and not step.irreversible
+    return step.scheduling.is_stopped and not step.irreversible
 
 
 async def _poll(step: SagaStep) -> None:

@@ -37,6 +37,11 @@ class SchedulingState:
     stopped_by_rollback: bool = False
     cancelled_by_client: bool = False
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the rollback or the client stopped the call."""
+        return self.stopped_by_rollback or self.cancelled_by_client
+
     def enqueue(self) -> None:
         """Put the call in the outbox."""
         self.queued = True

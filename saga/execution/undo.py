@@ -70,9 +70,8 @@ async def undo_step(
         return
 
     # If another step has found its calling process gone, this undo need not wait for that process again.
-    step.client.record_liveness(
-        is_unreachable=any(other.client.is_unreachable for other in ledger.steps if other.call.queue == step.call.queue)
-    )
+    of_same_process = [other for other in ledger.steps if other.call.queue == step.call.queue]
+    step.client.record_liveness(is_unreachable=any(other.client.is_unreachable for other in of_same_process))
     overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
     is_reported = in_background or actor != "executor"
     step.undo.start_attempt()

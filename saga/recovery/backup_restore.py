@@ -58,8 +58,8 @@ from countermand.saga.recovery.terminated_saga import RecoveryAction, decide_rec
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
-_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "BatchWorkflow")
-"""The workflows that start sagas."""
+_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "BatchWorkflow", "RevocationJob")
+"""The workflows that start sagas or revocations."""
 
 _UNDER_WAY = (
     "ExecutionStatus = 'Running' AND (SagaState IN ('open', 'compensating', 'needs_attention') "
@@ -84,7 +84,7 @@ _CHECKED_AT_START = 20
 
 
 class PostRestoreReport(FrozenModel):
-    """The ids of the sagas that wait for an operator, and of the conversations and batches that were stopped."""
+    """The ids of the sagas that wait for an operator, and of the conversations, batches and jobs that were stopped."""
 
     sagas: tuple[str, ...]
     stopped: tuple[str, ...]

@@ -1,11 +1,11 @@
 """What was under way in a backup is held. A namespace whose worker has stopped stands for the backup."""
 
 from collections.abc import AsyncGenerator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecutionStatus
 
 from countermand import CountermandError, SagaState
 from countermand.agents.batch.client import BatchConflict, start
@@ -25,6 +25,8 @@ from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import list_sagas, read_recorded_saga, read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, UndoSagaInput, start_undo
 from countermand.saga.revocation.client import revoke
+from countermand.saga.revocation.job import RevocationJob, RevocationJobInput, RevocationJobStatus
+from countermand.saga.revocation.selection import Selection, SelectionCursor
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -109,6 +111,18 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
         assert (await read_saga(env.client, saga_id)).state is SagaState.NEEDS_ATTENTION
         assert (await sweep(env.client, SweepInput())).recovered == ()
         assert await active_kinds(env) == ["reservation"]
+
+
+async def test_a_revocation_job_does_not_continue(env: DemoEnv) -> None:
+    """An operator may have stopped it after the backup."""
+    status = RevocationJobStatus(id="revocation/1", selection=Selection(batch="b"), requester="operator:ada")
+    given = RevocationJobInput(status=status, cursor=SelectionCursor(ended=datetime.now(UTC)))
+    job = await env.client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=env.task_queue)
+
+    held = await hold_everything(env.client)
+
+    assert (await job.describe()).status is WorkflowExecutionStatus.TERMINATED
+    assert held.stopped == (job.id,)
 
 
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
