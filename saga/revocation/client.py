@@ -3,10 +3,16 @@
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Callable, Collection
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import UTC, datetime, timedelta
 
-from temporalio.client import Client, WorkflowExecutionStatus, WorkflowFailureError, WorkflowUpdateFailedError
+from temporalio.client import (
+    Client,
+    WorkflowExecutionDescription,
+    WorkflowExecutionStatus,
+    WorkflowFailureError,
+    WorkflowUpdateFailedError,
+)
 from temporalio.exceptions import TimeoutError as WorkflowTimeout
 from temporalio.service import RPCError, RPCStatusCode
 
@@ -48,6 +54,9 @@ _CLOSING_SAGAS = 20
 
 _QUERY_TIMEOUT = timedelta(seconds=5)
 _WORKER_WITHIN = timedelta(seconds=60)
+_APPEND_TIMEOUT = timedelta(seconds=10)
+"""How long a revocation waits for its saga's record."""
+
 _CHECK_TIMEOUT = timedelta(seconds=15)
 _FIRST_PAUSE = 0.05
 _LONGEST_PAUSE = 1.0
@@ -142,7 +151,7 @@ async def revoke(
     # If the saga has just committed, this waits until it has written its record.
     run = await describe_workflow(client, saga_id)
     # This is read before the record, so that an append which ends in between is not missed.
-    append = await describe_workflow(client, f"{AUDIT}{saga_id}")
+    append = await _await_retried_append(client, saga_id)
     record = await read_closed(client, saga_id)
     if is_out_of_scope(run, record, scope):
         # The error for another's saga must not reveal that it exists.
@@ -162,6 +171,20 @@ async def revoke(
         if not despite_conflicts:
             await _check_for_conflicts(client, selected_saga(client, record))
     return await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
+
+
+async def _await_retried_append(client: Client, saga_id: str) -> WorkflowExecutionDescription | None:
+    """Describe the workflow that retries a saga's audit append, if there is one, after a short wait for its end.
+
+    One failed append is not an outage, and must not make a revocation fail right after the commit.
+    """
+    handle = client.get_workflow_handle(f"{AUDIT}{saga_id}")
+    append = await if_found(handle.describe())
+    if append is None or append.close_time is not None:
+        return append
+    with suppress(TimeoutError, WorkflowFailureError):
+        await asyncio.wait_for(handle.result(), _APPEND_TIMEOUT.total_seconds())
+    return await if_found(handle.describe())
 
 
 async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
