@@ -110,7 +110,7 @@ MATRIX = {
         [(AuditFindingKind.HEAD_MISSING, "head of size 9")],
     ),
     "a head edited": (
-        ("update audit_heads set body = replace(body, '2026', '2025') where size = 8",),
+        ("""update audit_heads set body = replace(body, '"time":"2', '"time":"1') where size = 8""",),
         [(AuditFindingKind.BAD_SIGNATURE, "head of size 8")],
     ),
     "a head put in another's place": (
