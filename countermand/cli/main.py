@@ -147,7 +147,7 @@ _add_command(
     """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
 
     The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
-    attention, 1 error.
+    attention, 1 error. A paused batch exits with 7.
 
     Example: countermand batch run orders.jsonl --graph app:agent
     """,

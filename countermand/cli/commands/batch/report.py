@@ -438,7 +438,7 @@ def next_steps(now: BatchStatus, settings: BatchSettings) -> list[str]:
     if now.paused and now.states.keys() & FAILED:
         steps.append(f"To also retry the failed lines: {resume} --retry-failed")
     if now.paused and now.states.keys() & {TurnOutcome.COMMITTED, TurnOutcome.KEPT}:
-        steps.append(f"To undo the finished lines: countermand saga revoke --batch {now.id}")
+        steps.append(f"To revoke the finished lines, while a worker runs: countermand saga revoke --batch {now.id}")
     if now.states.get(TurnOutcome.REVOKED):
         steps.append(f"To run the revoked lines again: {resume} --retry-revoked")
     return steps
