@@ -158,7 +158,7 @@ async def test_no_worker_starts_after_an_undeclared_restore(
 ) -> None:
     commands = restored(after_trip, tmp_path, *databases)
 
-    refused = await commands.run("saga", "list")
+    refused = await commands.run("up")
 
     assert refused.code == 1
     assert error in refused.err
