@@ -118,8 +118,12 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
     hours: float, sent: bool, state: SagaState, left: list[str]
 ) -> None:
     bank, probed = Bank(timedelta()), list[datetime]()
+    called = asyncio.Event()
 
     async def find() -> str | None:
+        if not called.is_set():
+            # A probe without a key is also asked before the call, which is not made if that fails.
+            return None
         probed.append(activity.info().scheduled_time)
         if probed[-1] - probed[0] < timedelta(hours=hours):
             raise ToolUnavailable("down")
@@ -128,6 +132,7 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
     @irreversible(probe=find, approval="never")
     async def send_statement() -> str:
         """Send a statement."""
+        called.set()
         raise ToolUnavailable("down")
 
     post = bank.tools["post"]

@@ -181,7 +181,7 @@ def _noted(desk: Desk) -> str:
 
 def _skipped(desk: Desk) -> str:
     """Name words that the desk does not know. One of them may be a misspelled detail, such as a region."""
-    return f"I skipped {', '.join(map(repr, desk.details.unknown_words[:3]))}"
+    return f"As a stub model, I skipped {', '.join(map(repr, desk.details.unknown_words[:3]))}"
 
 
 def _continue(desk: Desk) -> Reply:
