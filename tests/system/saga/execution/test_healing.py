@@ -169,7 +169,9 @@ async def test_an_outage_of_25_hours_is_reported_to_every_receiver_once() -> Non
             report = await env.run_plan(*TRANSFER)
             env.started.append(f"residuals/{report.id}")
 
-            await server.sleep(bank.outage)
+            # A sleep is one request, which times out after 30 real seconds. A day of retries can take longer.
+            for _ in range(25):
+                await server.sleep(timedelta(hours=1))
 
             assert (await settled(env.client, report)).state is SagaState.NEEDS_ATTENTION
             await until(lambda: flaky.has("needs attention"))

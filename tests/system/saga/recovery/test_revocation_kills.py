@@ -74,7 +74,13 @@ def test_a_store_equals_its_twin_although_jobs_are_killed(
         store: Store = cast("Any", provider).store()
         application = RestartedApplication(settings_for(temporal_local, tmp_path), store)
         try:
-            run_histories(cast("Application", application), store, histories=30 if full else 3, faults=["kill"])
+            # A few short histories may all end before the request at which they would be killed.
+            for part in range(10):
+                run_histories(
+                    cast("Application", application), store, histories=30 if full else 3, part=part, faults=["kill"]
+                )
+                if application.kills:
+                    break
         finally:
             application.close()
 

@@ -149,6 +149,6 @@ async def test_a_batch_is_revoked_except_what_people_have_changed(
     finally:
         commands.kill_worker()
 
-    assert issues.titles() == expected
+    assert issues.titles() == expected, output
     assert outcomes_in(output)[0] == {number: "conflict" if number in theirs else "compensated" for number in numbers}
     print(f"batch {batch_seconds:.0f} s, preview {preview_seconds:.0f} s, job {job_seconds:.0f} s")  # noqa: T201 - figures
