@@ -408,7 +408,6 @@ class _UndoFunction:
             tool,
             undo=undo,
             undoes_by_reference=self._takes_reference and not self._needs_result,
-            # Tools and undos are both activities, and the undo ``cancel`` is often a tool of the same agent too.
             undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}",
         )
 

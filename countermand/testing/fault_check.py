@@ -3,8 +3,8 @@
 A saga's report can't show that its undos work: an undo that does nothing also returns. So ``check`` compares the
 providers' state before and after each run. Suppose that a conversation books a flight and a hotel. The first run has no
 fault: it records the model's responses, finds the two writes, and is revoked. Each later run replays those responses
-with one fault, such as a lost answer at the hotel. If the hotel's row then remains, the report lists that as a gap, and
-says how to close it.
+with one fault, such as a lost response at the hotel. If the hotel's row then remains, the report lists that as a gap,
+and says how to close it.
 
 The providers' state is compared as a flat mapping from paths, such as ``hotels 41``, to values.
 """
@@ -46,7 +46,7 @@ from countermand.testing.tool_reviews import AttemptObserver, ToolReview, ToolRe
 
 _FIXES = {
     "key": "{}: take an idempotency_key, send it to the provider, and undo by 'call_key'; or declare probe=",
-    "probe": "{}: declare probe=, so that a lost answer needs no person",
+    "probe": "{}: declare probe=, so that a lost response needs no person",
     "sets": "{}: declare sets=, so that the change of a call without an answer is recognized",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo= or write=, which leaves the call's effect; an undo by key needs that key to be sent",
@@ -55,11 +55,11 @@ _FIXES = {
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
     "results": "{}: its declaration misjudges its errors: add the lines below",
-    "blind": "{}: its probe misses the call's effect, so a lost answer would double it: repair probe=",
+    "blind": "{}: its probe misses the call's effect, so a lost response would double it: repair probe=",
     "lag": "{}: its read does not show the call's change: read without a cache or a replica, and check fields=",
     "counter": "{}: it changes a counter, which no old value can restore: declare it compensable, with its inverse",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
-    InjectedFault.LOST_ANSWER: (
+    InjectedFault.LOST_RESPONSE: (
         "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider"
     ),
     InjectedFault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
@@ -136,8 +136,8 @@ class CheckReport(FrozenModel):
 
 def _describe_tools(reviews: Sequence[ToolReview]) -> list[str]:
     """Return the table of the tools' outcomes under faults, followed by the lines to add to their declarations."""
-    rows = [("tool", "rejected request", "lost answer", "lost request")]
-    rows += [(review.tool, review.rejected_request, review.lost_answer, review.lost_request) for review in reviews]
+    rows = [("tool", "rejected request", "lost response", "lost request")]
+    rows += [(review.tool, review.rejected_request, review.lost_response, review.lost_request) for review in reviews]
     lines = ["", *_aligned(rows)]
     for review in reviews:
         if review.additions:

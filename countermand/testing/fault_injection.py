@@ -1,6 +1,6 @@
 """Injects the faults of ``check`` and of replays into steps, and reads the providers' state before and after each.
 
-The tools really run, and the fault is staged around them. For a lost answer at ``book``, the injector lets the call
+The tools really run, and the fault is staged around them. For a lost response at ``book``, the injector lets the call
 reach the provider, sees that the state has gained the path ``rows 41``, and fails the activity instead of returning
 its result. The saga rolls back without that result. If ``rows 41`` is still there at the end, the injector's records
 show that ``book`` created it and that its undo missed it.
@@ -27,7 +27,15 @@ from typing_extensions import override
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.runtime.temporal_internals import METADATA_QUERY
 from countermand.saga.execution.activities import activities_of, heartbeats
-from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
+from countermand.saga.model.activity_inputs import (
+    CONFLICT,
+    REFUSED,
+    STEP_ID,
+    StepInput,
+    StepOutput,
+    UndoInput,
+    undo_activity_name,
+)
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.serialization import load_recorded
@@ -55,7 +63,7 @@ class InjectedFault(StrEnum):
         NONE: Nothing. The conversation commits, and is then revoked.
         INVALID_ARGUMENT: The model passes an invalid value, which shows how the tool reports its errors.
         REFUSAL: The provider refuses the call.
-        LOST_ANSWER: The call takes effect, but no response arrives, also not from its probe.
+        LOST_RESPONSE: The call takes effect, but no response arrives, also not from its probe.
         LATE_REQUEST: The call gets no response, and reaches the provider after its undo.
         KILL: The process dies after the call, so the undos get only what the saga has recorded.
         FAILING_UNDO: The undo takes effect but its response is lost, so it is repeated.
@@ -68,7 +76,7 @@ class InjectedFault(StrEnum):
     NONE = "none"
     INVALID_ARGUMENT = "invalid argument"
     REFUSAL = "refusal"
-    LOST_ANSWER = "lost answer"
+    LOST_RESPONSE = "lost response"
     LATE_REQUEST = "late request"
     KILL = "kill"
     FAILING_UNDO = "failing undo"
@@ -86,7 +94,7 @@ FAULTS_AT_A_WRITE = tuple(
 INVALID_VALUES: dict[type, JsonValue] = {str: "invalid-value", int: -1, float: -1}
 """What ``InjectedFault.INVALID_ARGUMENT`` passes in place of a value of each type."""
 
-_WITHOUT_RESPONSE = {InjectedFault.LOST_ANSWER, InjectedFault.LATE_REQUEST}
+_WITHOUT_RESPONSE = {InjectedFault.LOST_RESPONSE, InjectedFault.LATE_REQUEST}
 """The faults in which the saga gets no response to a call."""
 
 
@@ -155,7 +163,7 @@ class ObservedWrite:
         if fault is InjectedFault.REFUSAL:
             # A call in the outbox is sent after the commit, when a refusal can undo nothing.
             return not (self.is_irreversible and self.tool.outbox)
-        if fault is InjectedFault.LOST_ANSWER:
+        if fault is InjectedFault.LOST_RESPONSE:
             return True
         if fault is InjectedFault.LATE_REQUEST and self._is_found_by_value:
             # Such an effect is reported, and not undone: the user may have made it after the rollback.
@@ -383,7 +391,7 @@ class FaultInjector(ToolInterceptor):
         undo_input = UndoInput(
             tool=write.tool.name, call=write.undo_call, args=write.args, result=None, snapshot=write.call.snapshot
         )
-        undo = activities_of([write.tool])[write.tool.undo_name or ""]
+        undo = activities_of([write.tool])[undo_activity_name(write.tool)]
         # The task keeps the undo's result or error until the saga asks for this undo; see ``_undo``.
         self._early_undo = asyncio.create_task(undo(undo_input))
         await asyncio.wait([self._early_undo])

@@ -54,14 +54,14 @@ class ToolReview(FrozenModel):
     Attributes:
         tool: The tool's name.
         rejected_request: The outcome of a refused connection, HTTP 429 or HTTP 503.
-        lost_answer: That of a call which takes effect, and whose response does not arrive.
+        lost_response: That of a call which takes effect, and whose response does not arrive.
         lost_request: That of a call which times out without an effect.
         additions: Lines of Python for its decorator, and comments.
     """
 
     tool: str
     rejected_request: FaultOutcome
-    lost_answer: FaultOutcome
+    lost_response: FaultOutcome
     lost_request: FaultOutcome
     additions: tuple[str, ...] = ()
 
@@ -118,7 +118,7 @@ class ToolReviewer:
         first: Its first write, in the run without a fault.
         success: That write's attempt; None if the tool's code runs on a worker, where nothing observes it.
         failures: Its attempts that have had no effect.
-        needs_sets: Whether it is ``restorable``, and a lost answer has left it in doubt.
+        needs_sets: Whether it is ``restorable``, and a lost response has left it in doubt.
         needs_checkpointer: Whether it has asked for an approval, and its graph has no checkpointer for that.
     """
 
@@ -151,11 +151,11 @@ class ToolReviewer:
         lag = tool.guarantees.late_calls_within
         rejected = _outcome_without_effect(tool, PROBE_LAG if lag is None else lag, recovery_timeout)
         can_find_call = tool.repeatable or tool.probe is not None
-        lost_answer = FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool)
+        lost_response = FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool)
         return ToolReview(
             tool=tool.name,
             rejected_request=FaultOutcome.COMPLETES if tool.guarantees.single_write else rejected,
-            lost_answer=FaultOutcome.NEEDS_PERSON if self.needs_sets else lost_answer,
+            lost_response=FaultOutcome.NEEDS_PERSON if self.needs_sets else lost_response,
             lost_request=_outcome_without_effect(tool, tool.late_window, recovery_timeout),
             additions=(*self._lines_for_results(), *self._lines_for_faults()),
         )

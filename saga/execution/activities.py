@@ -16,7 +16,7 @@ after a timeout, the call may have taken effect.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -66,6 +66,7 @@ from countermand.saga.model.activity_inputs import (
     price_name,
     probe_name,
     read_name,
+    undo_activity_name,
 )
 from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
@@ -101,6 +102,7 @@ from countermand.saga.model.types import (
     ProbeAnswer,
     ProbeResult,
     StepContext,
+    UndoResult,
 )
 from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
@@ -126,21 +128,22 @@ _RATE_TOLERANCE = timedelta(milliseconds=20)
 # The SDK's type for what a worker accepts as an activity.
 Activity = Callable[..., Any]
 
+_Compensation = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResult]]
+
 
 def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = None) -> dict[str, Activity]:
-    """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
+    """The activities that a worker must serve to run these tools, by name.
 
     Args:
         tools: The tools to serve.
         pipeline: Shared by all activities of a process. By default, they get one without rate limits.
     """
-    served = {tool.name: tool for tool in tools}
     pipeline = pipeline or AttemptPipeline()
     made: dict[str, Activity] = {}
-    for tool in served.values():
+    for tool in tools:
         made[tool.name] = _forward(tool, pipeline)
-        if tool.undo_name:
-            made.setdefault(tool.undo_name, _undo(tool.undo_name, served, pipeline))
+        if tool.undo:
+            made[undo_activity_name(tool)] = _undo(tool, tool.undo, pipeline)
             made[preview_name(tool.name)] = _preview(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.
         if tool.probe or tool.effect is EffectKind.READ:
@@ -323,17 +326,17 @@ async def _with_retries(read: Callable[[], Awaitable[ObjectSnapshot | None]]) ->
     return await read()
 
 
-def _undo(name: str, served: Mapping[str, ToolSpec], pipeline: AttemptPipeline) -> Activity:
-    """The undo activity of that name, which may serve several tools."""
+def _undo(tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline) -> Activity:
+    """The activity that undoes a tool's call."""
 
-    @activity.defn(name=name)
+    @activity.defn(name=undo_activity_name(tool))
     async def undo(step: UndoInput) -> UndoOutput:
         async with _logged_undo(step), _tool_errors():
             # The last recheck ends the watch, so it waits while this worker knows of an attempt that may land.
             if step.is_last_recheck and pipeline.attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
-                return await _undo_step(step, served, pipeline)
+                return await _undo_step(step, tool, compensate, pipeline)
             except StillPending as accepted:
                 return UndoOutput(effective=False, pending=accepted.pending)
 
@@ -379,13 +382,10 @@ def _marked_as_expected(error: Exception) -> ApplicationError:
     )
 
 
-async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: AttemptPipeline) -> UndoOutput:
+async def _undo_step(
+    step: UndoInput, tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline
+) -> UndoOutput:
     """Run a step's undo, and say what evidence there is that its effect is gone."""
-    tool = served.get(step.tool)
-    if tool is None or tool.undo is None:
-        raise ApplicationError(
-            f"this worker does not serve tool {step.tool!r}, or the tool has no compensation", non_retryable=True
-        )
     async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await check_environment(step.call)
         await _check_not_restored(step.call)
@@ -401,13 +401,13 @@ async def _undo_step(step: UndoInput, served: Mapping[str, ToolSpec], pipeline: 
 
         if tool.is_restorable:
             # This undo writes the snapshot back, so it needs neither a result nor a probe.
-            undone = await tool.undo(call, args, None)
+            undone = await compensate(call, args, None)
             return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
 
         if result is None:
-            undo = partial(undo_without_result, tool, tool.undo, call, args, is_recheck=step.check is not None)
+            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=step.check is not None)
         else:
-            undo = partial(tool.undo, call, args, recorded_result(tool, result))
+            undo = partial(compensate, call, args, recorded_result(tool, result))
         if answered and stored.snapshot is not None and stored.snapshot.has_after:
             # This undo reads the object itself, which replaces the probe. Skip the recheck if the created object is
             # already deleted: a recheck could delete a new object with the same id.

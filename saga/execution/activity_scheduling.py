@@ -35,6 +35,7 @@ from countermand.saga.model.activity_inputs import (
     price_name,
     probe_name,
     read_name,
+    undo_activity_name,
 )
 from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
@@ -367,7 +368,7 @@ async def call_undo(
 
     undo = partial(
         workflow.execute_activity,
-        step.tool.undo_name or step.tool.name,
+        undo_activity_name(step.tool),
         _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
         result_type=UndoOutput,
         activity_id=activity_id,

@@ -193,6 +193,14 @@ def owns_name(tool: ToolSpec) -> str:
     return f"{tool.name}.owns"
 
 
+def undo_activity_name(tool: ToolSpec) -> str:
+    """The activity type of a tool's undo.
+
+    Histories record it, so it does not contain the name of the undo's function, which a release may change.
+    """
+    return f"{tool.name}.undo"
+
+
 def probe_name(tool: ToolSpec) -> str:
     """The activity type of a tool's probe."""
     return f"{tool.name}.probe"

@@ -62,7 +62,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         forward: Makes the call. Raises ``ToolRefused``, ``ToolUnavailable`` or ``StillPending``.
         undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
             the outcome is unknown.
-        undo_name: The compensation's name; also the Temporal activity's type of the undo.
+        undo_name: What reports and notifications call the undo.
         probe: Asks whether the call landed; read-only.
         preview: Looks at what the undo of a committed call would find, and changes nothing.
         tracking: Set if the tool declares ``read=``.
@@ -159,11 +159,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
 
     def under_former_name(self, name: str) -> Self:
         """A copy for the steps that were recorded under one of its former names."""
-        undo_name = self.undo_name
-        # An undo that is named after its tool, as ``<tool>.<name>``, was recorded under the tool's former name too.
-        if undo_name and undo_name.startswith(f"{self.name}."):
-            undo_name = name + undo_name.removeprefix(self.name)
-        return replace(self, name=name, undo_name=undo_name)
+        return replace(self, name=name)
 
     def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
         """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""

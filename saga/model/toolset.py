@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 from temporalio import activity, client, worker, workflow
 from typing_extensions import override
 
+from countermand.saga.model.activity_inputs import undo_activity_name
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
 from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
 from countermand.saga.model.toolset_extensions import BatchRecord, Models, Simulator
@@ -98,10 +99,8 @@ class Toolset(Mapping[str, ToolSpec]):
         self._renamed = _by_former_name(self._tools)
         for tool in self._tools.values():
             # The names of tools and of undos are both activity types, so this undo would run the other tool.
-            if tool.undo_name in self._tools:
-                raise ToolDeclarationError(
-                    f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
-                )
+            if (undo := undo_activity_name(tool)) in self._tools:
+                raise ToolDeclarationError(f"tool {tool.name!r}: its undo {undo!r} has the name of a tool: rename one")
 
     def _add(self, member: "DeclaredTool | Toolset") -> None:
         if isinstance(member, Toolset):

@@ -32,7 +32,7 @@ from countermand.saga.model.errors import NotCalled
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, runs_on_worker
-from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.model.types import StepContext
 from countermand.saga.pipeline.attempts import CALLER_LEFT, LateResult, await_call, threads_of_attempt
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 from countermand.tools.adapters.call_context import (
@@ -217,7 +217,11 @@ class ToolActivities:
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
         """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
-        name, tool = self._resolve(given)
+        name = activity.info().activity_type
+        workflow_id = activity.info().workflow_id or ""
+        # An activity's type is its tool's name, perhaps with a suffix such as ``.undo``.
+        without_suffix = name.rpartition(".")[0]
+        tool = self.tool_for(workflow_id, name) or self.tool_for(workflow_id, without_suffix)
         served = activities_of([tool] if tool else [], self.pipeline)
         if name not in served:
             raise ApplicationError(
@@ -242,22 +246,6 @@ class ToolActivities:
     def tool_for(self, workflow_id: str, name: str) -> ToolSpec | None:
         """The tool with which this process undoes a saga's steps: the one that it has called, or the application's."""
         return self.used.get(saga_id_of(workflow_id), {}).get(name) or self.registry.find(name)
-
-    def _resolve(self, given: Sequence[RawValue]) -> tuple[str, ToolSpec | None]:
-        """The name under which this process serves the running activity, and the tool that it belongs to."""
-        name = activity.info().activity_type
-        workflow_id = activity.info().workflow_id or ""
-        fields: JsonObject = activity.payload_converter().from_payload(given[0].payload)
-        if "tool" in fields:
-            # One undo may serve several tools, so its input names the tool.
-            tool = self.tool_for(workflow_id, str(fields["tool"]))
-            if tool and tool.undo_name and _is_undo():
-                # The saga knows the undo by the name that it had at the call, and a release may have renamed it.
-                name = tool.undo_name
-            return name, tool
-        # The type of any other activity is its tool's name, perhaps with a suffix such as ``.probe``.
-        without_suffix = name.rpartition(".")[0]
-        return name, self.tool_for(workflow_id, name) or self.tool_for(workflow_id, without_suffix)
 
 
 class ApplicationContextInterceptor(Interceptor):
@@ -326,11 +314,6 @@ def _is_call() -> bool:
     """Whether the running activity is a step's call, and not its undo, probe or price."""
     step = STEP_ID.match(activity.info().activity_id)
     return step is not None and not step["undo"]
-
-
-def _is_undo() -> bool:
-    step = STEP_ID.match(activity.info().activity_id)
-    return step is not None and bool(step["undo"])
 
 
 def _step_in(given: Sequence[RawValue]) -> StepInput:

@@ -112,7 +112,7 @@ async def test_a_failed_plan_does_not_affect_concurrent_plans(cases: Cases, play
 
 
 def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop: Shop, full: bool) -> None:
-    sagas, faults = Countermand(TOOLS, name="retail"), [*InjectedFault] if full else [InjectedFault.LOST_ANSWER]
+    sagas, faults = Countermand(TOOLS, name="retail"), [*InjectedFault] if full else [InjectedFault.LOST_RESPONSE]
     for plan in [plan for cases in ALL for plan in cases.plans] if full else [SMALL_SET.plans[1]]:
         fill(plan.cases.shop)
 
@@ -129,4 +129,4 @@ def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop:
         gaps = {trial.fix.partition(",")[0] for trial in report.trials if trial.fix} | {*report.undeclared}
         assert gaps == ({"modify_user_address: nothing shows its effect"} if plan.id == "110" else set()), str(report)
         # The answer of a write that the shop refuses can be lost too.
-        assert sum(trial.fault is InjectedFault.LOST_ANSWER for trial in report.trials) == len(plan.actions)
+        assert sum(trial.fault is InjectedFault.LOST_RESPONSE for trial in report.trials) == len(plan.actions)

@@ -208,7 +208,7 @@ PLANTED: dict[Callable[..., list[BaseTool]], tuple[InjectedFault, str]] = {
     key_is_not_sent: (InjectedFault.REPEATED_REQUEST, "book: send the idempotency_key"),
     writer_is_undeclared: (InjectedFault.NONE, "no rollback undoes what they may change: insure"),
     read_writes: (InjectedFault.NONE, "something besides the steps has an effect"),
-    undo_needs_the_result: (InjectedFault.LOST_ANSWER, "book: take an idempotency_key"),
+    undo_needs_the_result: (InjectedFault.LOST_RESPONSE, "book: take an idempotency_key"),
     provider_accepts_late_calls: (InjectedFault.LATE_REQUEST, "book: a call can land after its undo"),
     undo_reads_a_context_variable: (InjectedFault.KILL, "undo_context="),
     mail_is_sent_first: (InjectedFault.REFUSAL, "mail: declare outbox=True"),
@@ -304,7 +304,7 @@ def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
 def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
     agency = Agency()
 
-    report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[InjectedFault.LOST_ANSWER])
+    report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[InjectedFault.LOST_RESPONSE])
 
     assert report.trials[1].remains == ("step 1 is in doubt", "rows 42 is flight")
     assert agency.rows == {}
@@ -499,7 +499,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
 
     args = {"number": 1, "name": "title", "text": "ours"}
 
-    assert "declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_ANSWER)
+    assert "declare sets=" in check_tracker(tracker, set_field, args, InjectedFault.LOST_RESPONSE)
 
 
 @pytest.mark.sampled(every=2)

@@ -40,6 +40,10 @@ def cancel(result: str) -> None:
     (BOOKED / result).unlink()
 
 
+if RELEASE == "renamed undo":
+    cancel.__name__ = "cancel_flight"
+
+
 def check_out(result: str) -> None:
     (BOOKED / result).unlink()
 

@@ -130,6 +130,10 @@ async def test_a_renamed_tool_continues_and_undoes_its_earlier_calls(old: Deploy
     await new.finishes_right()
 
 
+async def test_a_renamed_undo_continues_the_rollback_that_has_tried_it(old: Deployment) -> None:
+    await old.with_variables(RELEASE="renamed undo").finishes_right()
+
+
 async def test_a_renamed_node_holds_the_runs_that_wait_for_it(old: Deployment) -> None:
     async with old.with_variables(RELEASE="renamed node").running("finish") as outcomes:
         for name in ("open", "approval"):

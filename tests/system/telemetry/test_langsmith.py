@@ -57,7 +57,7 @@ async def test_a_turn_is_one_trace_also_if_it_is_replayed() -> None:
     (root,) = [run for run in runs.values() if "parent_run_id" not in run]
     assert (root["name"], root["outputs"]["ending"]) == ("turn", "compensated")
     assert {run["trace_id"] for run in runs.values()} == {root["id"]}
-    assert {"StubModel", "reserve_stock", "reserve_stock.release_stock"} <= {run["name"] for run in runs.values()}
+    assert {"StubModel", "reserve_stock", "reserve_stock.undo"} <= {run["name"] for run in runs.values()}
 
 
 _BATCHES = {

@@ -28,7 +28,7 @@ def test_a_worker_serves_a_renamed_tool_under_all_its_names() -> None:
 
     assert [*tools] == ["third_name"]
     assert {tools.named(name).first_name for name in ("first_name", "second_name", "third_name")} == {"first_name"}
-    assert {"first_name", "first_name.unbook", "third_name.unbook"} <= activities_of(tools.with_former_names).keys()
+    assert {"first_name", "first_name.undo", "third_name.undo"} <= activities_of(tools.with_former_names).keys()
 
 
 @pytest.mark.parametrize("other", [{"name": "taken_name"}, {"name": "rival_name", "formerly": "taken_name"}])

@@ -18,8 +18,8 @@ def test_a_tool_may_be_included_twice_but_not_with_a_namesake() -> None:
 
 
 def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
-    with pytest.raises(ToolDeclarationError, match=r"its undo 'charge\.refund_account' has the name of a tool"):
-        Toolset(CHARGES["a"], replace(CHARGES["b"], name=CHARGES["a"].undo_name or "", undo_name="other"))
+    with pytest.raises(ToolDeclarationError, match=r"its undo 'charge\.undo' has the name of a tool"):
+        Toolset(CHARGES["a"], replace(CHARGES["b"], name="charge.undo"))
 
 
 def test_a_toolset_has_its_own_graph_or_else_that_of_its_first_member() -> None:

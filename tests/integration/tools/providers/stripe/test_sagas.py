@@ -35,7 +35,7 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
 async def test_a_payment_is_undone_wherever_its_saga_fails(
     world: WorldUnderTest, real_tools: Toolset, full: bool
 ) -> None:
-    faults = [*InjectedFault] if full else [InjectedFault.LOST_ANSWER, InjectedFault.FAILING_UNDO]
+    faults = [*InjectedFault] if full else [InjectedFault.LOST_RESPONSE, InjectedFault.FAILING_UNDO]
 
     report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
 
