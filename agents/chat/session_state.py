@@ -103,6 +103,8 @@ class SessionInput(FrozenModel):
     kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
     # The turns that have begun a saga which may have had effects. A summary of the conversation lists those sagas.
     turns_with_effects: tuple[int, ...] = ()
+    # The sagas whose rollback is under way, or needs an operator. A later turn must not repeat their calls.
+    unresolved_sagas: tuple[str, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
     queued: tuple[SendMessageRequest, ...] = ()
     closed: bool = False

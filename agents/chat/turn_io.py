@@ -95,6 +95,7 @@ class TurnInput(FrozenModel):
         relay: Set with ``keep_open``, where the turn and its saga are two workflows.
         withdrawn: If the message is an edit, the turns that it replaces.
         remaining_tools: The tools with an effect that an edit could not undo. Another call of one needs an approval.
+        unresolved_sagas: The earlier sagas whose rollback may have left effects. Their calls are not made again.
         heartbeat_timeout: After how long a silent worker counts as lost.
         refusal: Why the turn can't be answered; empty if it can.
     """
@@ -118,6 +119,7 @@ class TurnInput(FrozenModel):
     relay: RelayedTurnIds | None = Field(default=None, exclude_if=lambda relay: relay is None)
     withdrawn: WithdrawnTurns | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
     remaining_tools: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    unresolved_sagas: tuple[str, ...] = Field(default=(), exclude_if=not_)
     heartbeat_timeout: timedelta = HEARTBEAT_TIMEOUT
     refusal: str = Field(default="", exclude_if=lambda refusal: not refusal)
 

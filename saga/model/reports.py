@@ -465,6 +465,11 @@ def was_revoked(report: SagaReport) -> bool:
     return report.cause is not None and report.cause.kind is CauseKind.REVOKED
 
 
+def is_unresolved(report: SagaReport) -> bool:
+    """Whether a saga is still being undone, or needs an operator."""
+    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+
+
 def keeps_calls(report: SagaReport) -> bool:
     """Whether a saga that did not commit leaves its finished calls in effect. A call in doubt may be unresolved."""
     return report.cause is not None and report.cause.kept

@@ -13,7 +13,6 @@ A turn without a ``session`` is a line of a batch, or a dry run.
 """
 
 import asyncio
-from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import Context
 from copy import copy
@@ -28,7 +27,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
-from langgraph.store.base import BaseStore, Op, PutOp, Result
+from langgraph.store.base import Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
 from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
@@ -67,7 +66,6 @@ from countermand.agents.langgraph.transaction.transaction import (
     Transaction,
     TransactionFactory,
     TransactionFinished,
-    logger,
 )
 from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
 from countermand.agents.messages import from_json, provider_messages
@@ -124,7 +122,7 @@ class GraphRunner:
         self.has_breakpoints = _has_breakpoints(self.graph)
         self.loop = loop or GraphEventLoop()
         self._owns_loop = loop is None
-        self._fallback_stores = defaultdict[str, BaseStore](_FallbackMemoryStore)
+        self.store = _EmptyStore() if self.graph.store is None else self.graph.store
 
     async def run(self, given: GraphRunInput) -> GraphRunOutput:
         """Run the graph for a turn, until it ends or has to wait. Call it in an activity."""
@@ -135,41 +133,31 @@ class GraphRunner:
             raise ApplicationError(str(error), non_retryable=True) from error
         return await _ServedGraphRun(self, given).run()
 
-    def store_for(self, tenant: str) -> BaseStore:
-        """The graph's store for long-term memory, or else one in memory for each tenant.
-
-        A graph that was written for LangGraph's server has no store, and expects to get one.
-        """
-        if self.graph.store is not None:
-            return self.graph.store
-        return self._fallback_stores[tenant]
-
     def close(self) -> None:
         """Stop the event loop, if this runner has started it."""
         if self._owns_loop:
             self.loop.close()
 
 
-class _FallbackMemoryStore(InMemoryStore):
-    """A store for a graph that has none. It warns at the first write, since no other process will find the data."""
+class _EmptyStore(InMemoryStore):
+    """The store of a graph that has none. A graph that was written for LangGraph's server expects to get one.
 
-    _has_warned = False
+    Reads find nothing. A write fails, because no other worker would see its value, and a restart would lose it.
+    """
 
     @override
     def batch(self, ops: Iterable[Op]) -> list[Result]:
-        return super().batch(self._warn_at_first_write(ops))
+        operations = [*ops]
+        if any(isinstance(operation, PutOp) for operation in operations):
+            raise CountermandError(
+                "the graph writes to a store, but has none: serve graph.copy({'store': store}), with a store that all "
+                "workers share, or with an InMemoryStore if its data may be lost"
+            )
+        return super().batch(operations)
 
     @override
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
-        return await super().abatch(self._warn_at_first_write(ops))
-
-    def _warn_at_first_write(self, ops: Iterable[Op]) -> list[Op]:
-        """Return the operations as a list, because looking at them may use up an iterator."""
-        operations = [*ops]
-        if not self._has_warned and any(isinstance(operation, PutOp) for operation in operations):
-            self._has_warned = True
-            logger.warning("the graph has no store, so what it stores ends with this process: compile it with store=")
-        return operations
+        return self.batch(ops)
 
 
 def _checkpointer_of(graph: ChatGraph, conversations: ConversationStore) -> "BaseCheckpointSaver[Any]":
@@ -221,9 +209,9 @@ class _ServedGraphRun:
         self._served = ServedRunState(f"t{turn.turn}", waits_for_model=given.waits_for_model)
         self._transaction = self._begin()
         self._barrier = CheckpointWriteBarrier(self._transaction, self._served, self._is_current)
-        # Runs share the graph, but each has its own checkpointer, and its tenant's store.
+        # Runs share the graph, but each has its own checkpointer.
         self._graph = copy(runner.graph)
-        self._graph.store = runner.store_for(self._tenant)
+        self._graph.store = runner.store
         configurable = {**turn.graph.configurable_for(turn.principal), **turn.configurable, "thread_id": self._thread}
         self._config: RunnableConfig = {"configurable": configurable, "metadata": {TURN: given.name}}
         self._stream_reader = GraphStreamReader()
@@ -367,6 +355,7 @@ class _ServedGraphRun:
         is_first_run_of_saga = given.client <= 1
         if not is_first_run_of_saga:
             await self._load_progress()
+        await self._transaction.residual_effects.add(activity.client(), self._turn.unresolved_sagas)
         self._check_tools()
 
         error = await self._stream(graph_input)

@@ -47,7 +47,7 @@ from countermand.cache.values import FactConflict, PutFactRequest, SessionFact, 
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.reports import SagaReport, is_unresolved
 from countermand.saga.model.serialization import violation
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.toolset import served_tools
@@ -102,6 +102,7 @@ class ChatSession:
         self._rolled_back = {*start.rolled_back}
         self._kept_turns = [*start.kept_turns]
         self._turns_with_effects = [*start.turns_with_effects]
+        self._unresolved_sagas = {*start.unresolved_sagas}
         self._open_since = start.open_since
         # The reports of rollbacks that have ended after their turns, and that the context does not mention yet.
         self._late_reports: list[SagaReport] = []
@@ -221,6 +222,12 @@ class ChatSession:
         # More reports may have arrived meanwhile.
         del self._late_reports[: len(reports)]
 
+        for report in reports:
+            if is_unresolved(report):
+                self._unresolved_sagas.add(report.id)
+            else:
+                self._unresolved_sagas.discard(report.id)
+
         if self._open_since and any(report.id == self._saga_id(self._open_since) for report in reports):
             # The open saga has ended between two turns, as when no reply came in time. The next message begins another.
             self._open_since = None
@@ -324,6 +331,7 @@ class ChatSession:
             model=self._start.model,
             options=self._start.options,
             relay=relay,
+            unresolved_sagas=tuple(sorted(self._unresolved_sagas)),
         )
         child = asyncio.create_task(self._run_child(request))
         try:
@@ -361,6 +369,9 @@ class ChatSession:
         begins_saga = self._open_since in {None, request.turn}
         if begins_saga and summary.had_effects:
             self._turns_with_effects.append(request.turn)
+        # The saga of a terminated turn, which has no outcome, is yet to be undone by its recovery.
+        if summary.ending in {None, TurnOutcome.COMPENSATING, TurnOutcome.NEEDS_ATTENTION}:
+            self._unresolved_sagas.add(self._saga_id(self._open_since or request.turn))
         if summary.ending is None:
             await self._abandon_open_saga("its turn was terminated")
             return
@@ -410,6 +421,7 @@ class ChatSession:
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
                 "turns_with_effects": tuple(self._turns_with_effects),
+                "unresolved_sagas": tuple(sorted(self._unresolved_sagas)),
                 "open_since": self._open_since,
                 "queued": tuple(self._queue),
                 "closed": self._closed,

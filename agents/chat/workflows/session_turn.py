@@ -77,6 +77,7 @@ class TurnRequest(FrozenModel):
     model: str
     options: SagaOptions
     relay: RelayedTurnIds | None
+    unresolved_sagas: tuple[str, ...] = ()
 
 
 class TurnSummary(FrozenModel):
@@ -282,6 +283,7 @@ class ContextActivities:
             confirmed=message.confirmed,
             relay=request.relay,
             withdrawn=message.edit.withdrawn if message.edit else None,
+            unresolved_sagas=request.unresolved_sagas,
             options=request.options,
         )
 

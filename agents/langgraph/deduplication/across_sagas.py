@@ -31,6 +31,7 @@ from countermand.saga.model.errors import IdempotencyError, SagaRolledBack, Temp
 from countermand.saga.model.ids import REQUEST, RUN
 from countermand.saga.model.reports import (
     LASTING,
+    UNFINISHED,
     CompensationStatus,
     Residual,
     ResidualStatus,
@@ -42,6 +43,7 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
+from countermand.saga.recovery.residuals_client import awaits_decision
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.saga.recovery.undo_saga import tools_for
 from countermand.saga.workflows.messages import ApplicationSagaInput, SagaReply
@@ -299,10 +301,15 @@ class ResidualEffects:
         return tool.name in self.tools or (self.has_unknown_tool and tool.effect is not EffectKind.READ)
 
     async def add(self, client: Client, saga_ids: Iterable[str]) -> None:
-        """Add the calls that some sagas have failed to undo. A saga that can no longer be read adds nothing."""
+        """Add the calls that some sagas have failed to undo, unless an operator has resolved them since.
+
+        A saga that can no longer be read adds nothing.
+        """
         for saga_id in saga_ids:
             with suppress(SagaNotFound):
                 saga = await read_saga(client, saga_id)
+                if saga.state not in UNFINISHED and not await awaits_decision(client, saga_id):
+                    continue
                 tools = await tools_for(client, saga_id)
                 left = {each.key for each in saga.residuals if not _can_be_repeated(each, tools.find(each.tool))}
                 self.calls += [step for step in saga.steps if step.call.step_key in left]

@@ -46,6 +46,7 @@ from countermand.saga.model.reports import (
     SagaReport,
     SagaState,
     can_go_forward,
+    is_unresolved,
     keeps_calls,
     undid_nothing,
 )
@@ -91,11 +92,6 @@ async def is_over(transaction: Transaction, saga_ref: CheckpointSagaRef) -> bool
     if progress is None:
         return True
     return progress.ended is not None and progress.ended.report.state in {*LASTING, SagaState.COMPENSATED}
-
-
-def is_unresolved(report: SagaReport) -> bool:
-    """Whether a saga is still being undone, or needs an operator."""
-    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
 
 
 # New input.

@@ -38,7 +38,7 @@ from countermand.agents.langgraph.threads.branches import (
 )
 from countermand.agents.langgraph.threads.commit_checks import session_limit
 from countermand.agents.langgraph.threads.idempotent_requests import RequestDeduplicator, RunArguments
-from countermand.agents.langgraph.threads.previous_saga import awaits_provider, catch_up, is_open, is_unresolved, resume
+from countermand.agents.langgraph.threads.previous_saga import awaits_provider, catch_up, is_open, resume
 from countermand.agents.langgraph.threads.resume_after_deploy import ask_for_changed_tools, check_release, check_tools
 from countermand.agents.langgraph.threads.resume_claims import ResumeClaim
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
@@ -57,7 +57,7 @@ from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, NothingToResume
 from countermand.saga.model.ids import RUN
-from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.reports import SagaReport, is_unresolved
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.workflows.messages import PauseRequest

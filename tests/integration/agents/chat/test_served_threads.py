@@ -23,8 +23,10 @@ from langchain_core.tools import tool
 from langgraph.channels import DeltaChannel
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.config import get_store
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
+from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from temporalio.client import Client
 from typing_extensions import override
@@ -136,6 +138,29 @@ def test_the_thread_of_a_line_expires_with_its_turn(sagas: Countermand, desk: De
         assert store.get_tuple(_thread(line.saga.id)) is not None
         store.delete_idle(datetime.now(UTC) - timedelta(days=1))
         assert [store.get_tuple(_thread(name)) is None for name in (line.saga.id, chat.session)] == [True, False]
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_a_turn_that_writes_to_a_store_commits_only_if_its_graph_has_one(
+    sagas: Countermand, desk: Desk, has_store: bool
+) -> None:
+    def book_and_remember(_state: object) -> dict[str, object]:
+        assert get_store().get(("trips",), "last") is None
+        desk.book("flight")
+        get_store().put(("trips",), "last", {"what": "flight"})
+        return {"messages": [AIMessage("Booked.")]}
+
+    store = InMemoryStore()
+    graph = chain(book_and_remember).copy({"store": store if has_store else None})
+
+    turn = sagas.chat(sagas.serve(graph, name="memory")).say("go")
+
+    assert desk.made == ["flight"]
+    if has_store:
+        assert (desk.booked, [item.value for item in store.search(("trips",))]) == (["flight"], [{"what": "flight"}])
+    else:
+        assert desk.booked == []
+        assert "writes to a store, but has none" in str(turn.saga.cause)
 
 
 def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_path: Path) -> None:
