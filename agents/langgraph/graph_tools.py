@@ -88,8 +88,8 @@ class GraphTools:
         """Take the tools of a graph that begins to run."""
         own: dict[str, BaseTool] = {}
         for node in graph.nodes.values():
-            if isinstance(node.bound, ToolNode):
-                own.update(node.bound.tools_by_name)
+            if isinstance(runnable := _unwrapped(node.bound), ToolNode):
+                own.update(runnable.tools_by_name)
         self._own = own
         self._tool_nodes.update({name: node for node in tool_nodes_in(graph) for name in node.tools_by_name})
         self._handoffs.update(handoffs_in(graph))

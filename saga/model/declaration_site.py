@@ -19,6 +19,12 @@ class DeclarationSite:
     functions: tuple[Callable[..., object], ...] = ()
     is_registered: bool = False
 
+    @property
+    def qualified_name(self) -> str:
+        """The module and the name of the tool's code, which tell two tools of the same name apart in any process."""
+        code = self.functions[0] if self.functions else None
+        return f"{getattr(code, '__module__', '')}:{getattr(code, '__qualname__', '')}"
+
     def namespaces(self) -> Iterator[Mapping[str, object]]:
         """Yield the global variables of the module of each function."""
         for function in self.functions:

@@ -156,6 +156,7 @@ class StepCall:
             takes_locks=bool(self._tool.locks or self._tool.once_per),
             is_shared=self._transaction.is_shared(self._tool.name),
             is_shadowed=self._transaction.graph_tools.is_shadowed(self._tool),
+            defined_as=self._tool.site.qualified_name,
         )
         record.bind_tool(traits, self._site)
         # The result of an inner call reaches its model within the result of the outer one.

@@ -84,6 +84,7 @@ class ToolTraits(FrozenModel):
         takes_locks: The call takes a lock, or may.
         is_shared: Every process of the call's release has the tool. A process that lacks it can't continue the run.
         is_shadowed: The tool's name resolves to another tool in the graph or the application.
+        defined_as: The qualified name of the tool's code.
     """
 
     parameters: dict[str, str] = Field(default_factory=dict[str, str])
@@ -92,6 +93,7 @@ class ToolTraits(FrozenModel):
     takes_locks: bool = False
     is_shared: bool = False
     is_shadowed: bool = False
+    defined_as: str = ""
 
 
 class ArgumentDigests(FrozenModel):

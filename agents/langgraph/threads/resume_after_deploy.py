@@ -81,6 +81,14 @@ def _changed_parameters(call: CallRecord, tools: GraphTools) -> list[str]:
     own_tool = None if call.traits.is_shadowed else tools.find(call.tool)
     if own_tool and (changed := changed_parameters(call.traits.parameters, own_tool)):
         return changed
-    # The call's tool is one of these, so it has changed if they all differ.
-    by_tool = [changed_parameters(call.traits.parameters, tool) for tool in name_index.variants(call.tool)]
-    return min(by_tool, key=len, default=list[str]())
+
+    # A subagent or a node does not show its tools. Say the call was of ``hotels:book``, which has changed, while
+    # ``flights:book`` has the same parameters as before.
+    namesakes = name_index.tools_named(call.tool)
+    same_code = [tool for tool in namesakes if tool.site.qualified_name == call.traits.defined_as]
+    changes = [changed_parameters(call.traits.parameters, tool) for tool in same_code or namesakes]
+    if same_code:
+        # One function can make several tools, as in a factory. The call's tool has changed if they all differ.
+        return min(changes, key=len)
+    # The code has moved, so any of these may be the call's tool.
+    return max(changes, key=len, default=list[str]())

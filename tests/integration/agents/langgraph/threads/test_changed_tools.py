@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent
@@ -18,6 +18,7 @@ from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from countermand import (
@@ -316,6 +317,48 @@ def test_another_tool_with_the_old_parameters_does_not_let_a_changed_one_pass(sh
     with pytest.raises(IncompatibleRelease, match="cents"):
         release(changed).invoke(Command(resume="Yes."), THREAD)
     assert shop.paid == ["fare 100"]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has_moved: bool) -> None:
+    def release(tool: BaseTool) -> Any:
+        def pay_and_ask(_state: object) -> None:
+            tool.invoke({"what": "fare"})
+            interrupt("Anything else?")
+
+        return shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver))
+
+    def pay_for_others(what: str, cents: Any = 100) -> str:
+        """Pay for something else."""
+        return f"{what} {cents}"
+
+    pay_for_others.__name__ = shop.old
+    namesake: Any = irreversible(pay_for_others)
+    shop.sagas.add(namesake)
+    release(priced_payment(shop, 100)).invoke(GO, THREAD)
+    changed = shop.payment_tool(shop.old) if has_moved else priced_payment(shop, 200)
+    name_index._names.pop(shop.old)  # pyright: ignore[reportPrivateUsage]
+    for tool in (namesake, changed):
+        name_index.record(cast("Any", tool).declaration)
+
+    with pytest.raises(IncompatibleRelease, match="cents"):
+        release(changed).invoke(Command(resume="No."), THREAD)
+    assert shop.paid == ["fare 100"]
+
+
+def test_a_tool_node_with_fallbacks_holds_a_run_whose_tool_is_removed(shop: Shop) -> None:
+    def release(name: str) -> Any:
+        tools = ToolNode([shop.payment_tool(name)]).with_fallbacks([RunnableLambda[Any, Any](lambda _state: {})])
+        ask_for_payment = RunnableLambda[Any, Any](lambda _state: {"messages": [asks(name, what="fare")]})
+        confirm = RunnableLambda[Any, Any](lambda _state: interrupt("Anything else?") and None)
+        return shop.sagas.wrap(chain(ask_for_payment, tools, confirm, checkpointer=shop.saver))
+
+    release(shop.old).invoke(GO, THREAD)
+    del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
+
+    with pytest.raises(IncompatibleRelease, match=shop.old):
+        release(shop.new).invoke(Command(resume="No."), THREAD)
+    assert shop.paid == ["fare"]
 
 
 def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_run(shop: Shop) -> None:
