@@ -18,10 +18,10 @@ import re
 import shutil
 import stat
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
-from functools import cache
+from datetime import timedelta
 from hashlib import file_digest, sha256
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal, TypeVar, cast
@@ -59,9 +59,12 @@ _NO_FILE = "not a regular file"
 """The state of a path at which there is a link, a folder or a special file."""
 
 _MAX_BYTES = 100_000_000
-_DAY = 86_400
-_SPARE_DAYS = 30
-"""How much longer than ``Settings.record_days`` the copies are kept; see ``_remove_expired``."""
+
+_FOLDER = "files"
+"""The folder of the saved files, within the state folder."""
+
+_SPARE_TIME = timedelta(days=30)
+"""How much longer than its record a saga's copies are kept, since a saga can end long after its calls."""
 
 
 def undoable(files: T) -> T:
@@ -84,15 +87,34 @@ def undoable(files: T) -> T:
     if isinstance(files, Sequence):
         tools = cast("Sequence[BaseTool]", files)
         return cast("T", [_declare(tool, getattr(tool, "root_dir", None)) for tool in tools])
-    middleware = cast("Any", copy(files))
-    backend = getattr(middleware, "backend", None)
+    return cast("T", _undoable_middleware(files))
+
+
+def _undoable_middleware(files: Any) -> object:  # noqa: ANN401 - deepagents is not imported
+    """Return a copy of a ``FilesystemMiddleware`` whose tools are declared."""
     # Only in virtual mode does the backend keep all paths inside of its root folder.
-    if not getattr(backend, "virtual_mode", False):
+    if not getattr(getattr(files, "backend", None), "virtual_mode", False):
         raise ToolDeclarationError(
             "undoable() needs a file toolkit's get_tools(), or middleware over a FilesystemBackend with "
             "virtual_mode=True"
         )
-    middleware.tools = [_declare(tool, middleware.backend.cwd, virtual=True) for tool in middleware.tools]
+
+    def declare_all(tools: Iterable[BaseTool]) -> list[BaseTool]:
+        return [_declare(tool, files.backend.cwd, virtual=True) for tool in tools]
+
+    original_class: Any = files.__class__
+
+    class UndoableFilesystemMiddleware(original_class):
+        # ``create_deep_agent`` replaces its own middleware with the one of the same name.
+        name = files.name
+
+        def _create_tools(self) -> list[BaseTool]:
+            # ``create_deep_agent(permissions=...)`` copies the middleware, and builds its tools again.
+            return declare_all(original_class._create_tools(self))  # noqa: SLF001 - the overridden method
+
+    middleware = copy(files)
+    middleware.__class__ = UndoableFilesystemMiddleware
+    middleware.tools = declare_all(files.tools)
     return middleware
 
 
@@ -466,7 +488,7 @@ def _home() -> Path:
     """
     default = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "countermand")
     chosen = os.environ.get("COUNTERMAND_TEST_FOLDER") or os.environ.get("COUNTERMAND_STATE_FOLDER")
-    return Path(chosen or default, "files").expanduser().resolve()
+    return Path(chosen or default, _FOLDER).expanduser().resolve()
 
 
 @contextmanager
@@ -476,21 +498,16 @@ def _opened(key: str) -> Generator[tuple[Path, _FileChangeRecord]]:
     make_private_folder(folder)
     with (folder.parent / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        _remove_expired(folder.parent, int(time.time() // _DAY))
         saved = folder / "record"
         record = _FileChangeRecord.model_validate_json(saved.read_bytes()) if saved.exists() else _FileChangeRecord()
         yield folder, record
 
 
-@cache
-def _remove_expired(home: Path, today: int) -> None:
-    """Delete the saved files of sagas that can no longer be revoked. The cache makes this run once a day.
-
-    A saga can be revoked for ``Settings.record_days`` after its end, which is later than its calls.
-    """
-    record_days = float(os.environ.get("COUNTERMAND_RECORD_DAYS") or 180)
-    oldest = (today - record_days - _SPARE_DAYS) * _DAY
-    for folder in home.iterdir():
+def delete_expired_copies(state_folder: Path, record_retention: timedelta) -> None:
+    """Delete the saved files of the sagas that can no longer be revoked. Workers call this, with their settings."""
+    oldest = time.time() - (record_retention + _SPARE_TIME).total_seconds()
+    for folder in (state_folder / _FOLDER).glob("*"):
+        # Another worker may be deleting the same folder.
         with suppress(OSError):
             if folder.is_dir() and folder.stat().st_mtime < oldest:
                 shutil.rmtree(folder)

@@ -35,6 +35,7 @@ from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
+from countermand.tools.files import delete_expired_copies
 
 _EXPIRE_EVERY = timedelta(hours=1)
 
@@ -90,7 +91,7 @@ async def serving(
 
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
-        expiry = asyncio.create_task(_keep_deleting_idle(checkpoints, timedelta(days=settings.record_days)))
+        expiry = asyncio.create_task(_keep_deleting_expired(checkpoints, settings))
         stack.callback(expiry.cancel)
 
         plugin = CountermandPlugin(
@@ -145,9 +146,11 @@ def _provider_rate_limits(redis: RedisConnection, settings: Settings) -> dict[st
     }
 
 
-async def _keep_deleting_idle(checkpoints: SqlCheckpointer, retention: timedelta) -> None:
-    """Periodically delete the conversations that have been idle for longer than ``retention``, until cancelled."""
+async def _keep_deleting_expired(checkpoints: SqlCheckpointer, settings: Settings) -> None:
+    """Periodically delete the idle conversations and the saved files that have expired, until cancelled."""
+    retention = timedelta(days=settings.record_days)
     while True:
+        await asyncio.to_thread(delete_expired_copies, settings.state_folder, retention)
         try:
             await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)
         except AuditError as error:

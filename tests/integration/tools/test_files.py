@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Generator
@@ -276,15 +277,32 @@ def test_a_new_folder_stays_if_it_has_the_files_of_others(root: Path) -> None:
     assert (step.undo(), hashes(root).keys()) == (True, {"a", "new", "new/mine"})
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize(("spare_days", "kept"), [(29, True), (32, False)])
-def test_copies_expire_after_their_saga_and_then_the_undo_fails(root: Path, spare_days: int, *, kept: bool) -> None:
-    before, step, settings = hashes(root), Step(root), Settings()
+async def test_copies_expire_a_month_after_the_record_days_of_the_settings(
+    temporal_local: Client, root: Path, tmp_path: Path
+) -> None:
+    settings = settings_for(temporal_local, tmp_path / "state").model_copy(update={"record_days": 400})
+    before = hashes(root)
+    step = Step(root)
     step.call("a", "x")
-    for folder in (settings.state_folder / "files").iterdir():
-        then = folder.stat().st_mtime - timedelta(days=settings.record_days + spare_days).total_seconds()
+    (revocable,) = (settings.state_folder / "files").glob("*/")
+    expired = Path(shutil.copytree(revocable, revocable.with_name("expired")))
+    for folder, days in ((revocable, 429), (expired, 431)):
+        then = folder.stat().st_mtime - timedelta(days=days).total_seconds()
         os.utime(folder, (then, then))
 
-    failed = in_another_process(root, "step.undo('written')")
+    async def has_expired() -> bool:
+        return not await asyncio.to_thread(expired.exists)
 
-    assert (not failed, hashes(root) == before) == (kept, kept)
+    async with Countermand(name="expiry", settings=settings):
+        await until(has_expired)
+
+    assert (step.undo("written"), hashes(root)) == (True, before)
+
+
+def test_an_undo_fails_once_its_copies_are_gone(root: Path, tmp_path: Path) -> None:
+    step = Step(root)
+    step.call("a", "x")
+    shutil.rmtree(tmp_path / "state/files")
+
+    with pytest.raises(ToolRefused, match="they have expired"):
+        step.undo("written")

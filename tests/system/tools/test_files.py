@@ -50,11 +50,11 @@ def toolkit(tmp_path_factory: pytest.TempPathFactory) -> Generator[Any]:
         yield module.FileManagementToolkit
 
 
-def deep_agent(root: Path, model: Editor, **options: object) -> Any:
+def deep_agent(root: Path, model: Editor, *, agents_permissions: object = None, **options: object) -> Any:
     deepagents = import_module("deepagents")
     backend = import_module("deepagents.backends").FilesystemBackend(root_dir=root, virtual_mode=True)
     files = undoable(deepagents.FilesystemMiddleware(backend=backend, **options))
-    return deepagents.create_deep_agent(model, backend=backend, middleware=[files])
+    return deepagents.create_deep_agent(model, backend=backend, middleware=[files], permissions=agents_permissions)
 
 
 def random_call(chance: random.Random, *, deep: bool) -> Call:
@@ -169,4 +169,22 @@ def test_the_permissions_of_the_middleware_still_apply(sagas: Countermand, tmp_p
     answer = sagas.wrap(deep_agent(root, model, permissions=[rule])).invoke({"messages": ["Edit."]})
 
     assert any("permission denied" in message.text for message in answer["messages"])
+    assert hashes(root) == before
+
+
+def test_the_permissions_of_the_agent_apply_and_its_writes_are_undone(sagas: Countermand, tmp_path: Path) -> None:
+    root = plant(tmp_path / "tree", random.Random(0))
+    before = hashes(root)
+    rule = import_module("deepagents").FilesystemPermission(operations=["write"], paths=["/old/**"], mode="deny")
+
+    def fail() -> None:
+        raise LookupError([path for path in ("new.txt", "old/new.txt") if (root / path).exists()])
+
+    writes: list[Turn] = [
+        [("write_file", {"file_path": path, "content": "x"})] for path in ("/new.txt", "/old/new.txt")
+    ]
+    agent = deep_agent(root, Editor(turns=[*writes, fail]), agents_permissions=[rule])
+
+    with pytest.raises(LookupError, match=r"^\['new\.txt'\]"):
+        sagas.wrap(agent).invoke({"messages": ["Edit."]})
     assert hashes(root) == before
