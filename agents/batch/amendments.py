@@ -31,7 +31,7 @@ from countermand.agents.batch.workflow import PAUSED_MEMO
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.history.temporal_queries import owner_query
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.ids import BATCH
+from countermand.saga.model.ids import BATCH, BATCH_TYPE
 from countermand.saga.model.types import Principal
 
 _OTHER_OPTIONS = "has run with another user or configuration: pass the same options as before"
@@ -225,7 +225,7 @@ async def _batches_to_compare(client: Client, tenant: str, *, has_records: bool)
     batches: set[str] = set()
     finished: set[str] = set()
     of_tenant = owner_query(Principal(tenant=tenant))
-    query = f"WorkflowType = 'BatchWorkflow' AND ExecutionStatus != 'ContinuedAsNew' AND {of_tenant}"
+    query = f"WorkflowType = '{BATCH_TYPE}' AND ExecutionStatus != 'ContinuedAsNew' AND {of_tenant}"
     # Temporal lists each run of a batch workflow, the newest first.
     async for run in client.list_workflows(query):
         batch = run.id.removeprefix(BATCH)

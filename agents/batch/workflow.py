@@ -25,6 +25,7 @@ from countermand.agents.batch.state import MAX_WAITING, BatchSettings, BatchStat
 from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnInput, TurnResult, result_of_turn
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import start_saga
+from countermand.saga.model.ids import BATCH_TYPE
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel
 from countermand.saga.model.workflow_helpers import wait_until
@@ -55,7 +56,7 @@ class BatchProgress(FrozenModel):
     cursor: ProgressCursor
 
 
-@workflow.defn(name="BatchWorkflow", sandboxed=False)
+@workflow.defn(name=BATCH_TYPE, sandboxed=False)
 class BatchWorkflow:
     """Starts the lines of a batch while fewer than ``concurrency`` run, and records how they end.
 

@@ -51,6 +51,7 @@ from typing_extensions import override
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
 from countermand.saga.history.temporal_queries import StoredData, bounded_gather, if_found, quoted
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ids import BATCH_TYPE
 from countermand.saga.model.types import FrozenModel
 
 _LONG_LIVED = frozenset(
@@ -58,7 +59,7 @@ _LONG_LIVED = frozenset(
         "ApplicationSaga",
         "ChatSession",
         "SessionTurn",
-        "BatchWorkflow",
+        BATCH_TYPE,
         "StoredData",
         "ResidualsWorkflow",
         "LimitsWorkflow",

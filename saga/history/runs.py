@@ -367,6 +367,10 @@ class ClosedSagaStore(Interceptor, ABC):
         """Return the saga ids with these digests, also if their records are gone. It reads all ids in the audit log."""
 
     @abstractmethod
+    async def revocable_ids(self, task_queues: Collection[str]) -> set[str]:
+        """Return the ids of the committed and kept sagas of all tenants on these task queues, or on any if empty."""
+
+    @abstractmethod
     async def why_gone(self, saga_id: str) -> str | None:
         """Why a saga that the audit log knows has no record; None if the log does not know it."""
 

@@ -291,6 +291,14 @@ def lasting(scope: Principal, filters: SagaFilters, before: tuple[int, str], *, 
     return query.order_by(RecordRow.decided.desc(), RecordRow.saga.desc())
 
 
+def lasting_with_any(terms: Collection[str], *, since: int) -> Select[str]:
+    """Build the query for the committed and kept sagas of all tenants; if there are terms, for those with any."""
+    query = select(RecordRow.saga).where(RecordRow.state.in_(LASTING), RecordRow.decided >= since)
+    if not terms:
+        return query
+    return query.where(exists().where(SearchTermRow.record == RecordRow.id, SearchTermRow.term.in_(terms)))
+
+
 def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Select[str, str]:
     """Build the query for the sagas that have one of these search terms and were not undone, each with its term."""
     return (

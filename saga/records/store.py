@@ -138,6 +138,12 @@ class SagaRecordStore(ClosedSagaStore):
         return await asyncio.to_thread(read)
 
     @override
+    async def revocable_ids(self, task_queues: Collection[str]) -> set[str]:
+        terms = {term("queue", queue.removesuffix(BATCH_QUEUE)) for queue in task_queues}
+        rows = await self._rows(statements.lasting_with_any(terms, since=self._expiry_cutoff()))
+        return {row.saga for row in rows}
+
+    @override
     async def why_gone(self, saga_id: str) -> str | None:
         # Audit receipts are never deleted, so they still show a saga whose record is gone.
         last_receipt = select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1)

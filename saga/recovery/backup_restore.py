@@ -46,7 +46,7 @@ from countermand.saga.history.temporal_queries import (
     owner_in,
 )
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
-from countermand.saga.model.ids import COMPLETION, LATE, RESIDUALS, saga_id_of
+from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, saga_id_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaState
 from countermand.saga.model.types import ANONYMOUS, FrozenModel, SagaOptions, StepContext
@@ -58,7 +58,7 @@ from countermand.saga.recovery.terminated_saga import RecoveryAction, decide_rec
 _RUNNING = WorkflowExecutionStatus.RUNNING
 _ENDED = {*LASTING, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 
-_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", "BatchWorkflow", "RevocationJob")
+_STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", BATCH_TYPE, "RevocationJob")
 """The workflows that start sagas or revocations."""
 
 _UNDER_WAY = (

@@ -1,6 +1,6 @@
 """Stuck workflows: they are running, but no worker completes their workflow task; with the cause, and how to fix it."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from itertools import chain
@@ -14,13 +14,13 @@ from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.client import WorkflowExecution as Listed
 
 from countermand.saga.execution.residuals_workflow import SLOW, SLOW_AFTER
-from countermand.saga.history.runs import describe_workflow
+from countermand.saga.history.runs import closed_sagas_of, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep, failure_message
 from countermand.saga.history.temporal_queries import bounded_gather, quoted
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import ToolError, ToolMissing
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.ids import AUDIT, HELD, NOTIFY
+from countermand.saga.model.ids import AUDIT, BATCH_TYPE, HELD, NOTIFY
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.serialization import UNRECORDED, load_recorded
 from countermand.saga.model.toolset import Toolset, tools_of
@@ -39,16 +39,26 @@ _DELIVERIES = (AUDIT, NOTIFY)
 The workflow of a late result is not among them: its activity fails on purpose until its saga has ended.
 """
 
-_OTHER_TYPES = (
+WORKFLOW_TYPES = (
+    "ApplicationSaga",
+    BATCH_TYPE,
     "ChatSession",
-    "SessionTurn",
-    "BatchWorkflow",
-    "StoredData",
-    RETRY_ACTIVITY,
-    "LimitsWorkflow",
+    "CompletionDelivery",
+    "GraphTurn",
     "Janitor",
+    "LimitsWorkflow",
+    "LocksWorkflow",
+    "PlannedSaga",
+    "RelayedTurn",
+    "ResidualsWorkflow",
+    RETRY_ACTIVITY,
+    "RevocationCheck",
+    "RevocationJob",
+    "SessionTurn",
+    "StoredData",
+    "UndoSaga",
 )
-"""The workflow types that a full check examines although they have no ``SagaState`` search attribute."""
+"""All of Countermand's workflow types. A full check examines these, and the user's own workflows that are sagas."""
 
 _LAST_EVENTS = 20
 
@@ -118,7 +128,7 @@ async def stuck_workflows(
     """
     started_before = (datetime.now(UTC) - grace_period).isoformat()
     if everything:
-        which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, _OTHER_TYPES))}))"
+        which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, WORKFLOW_TYPES))}))"
         limit = None
     else:
         which = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))})"
@@ -263,27 +273,38 @@ class StrandedStep(FrozenModel):
 async def stranded_steps(
     client: Client, task_queues: Collection[str] = (), *, newest: int | None = None
 ) -> list[StrandedStep]:
-    """The steps in effect that this process's tools could not undo, of the sagas within Temporal's retention.
+    """The steps in effect that this process's tools could not undo.
 
-    An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
+    An open saga may have to be recovered, and a committed one can be revoked for as long as its record is kept. So this
+    reads the histories of the sagas that Temporal still has, and the records of the older ones.
 
     Args:
         client: A client that was connected with the tools.
         task_queues: The task queues of the applications to check; by default all sagas are checked.
-        newest: Check only this many sagas. Temporal lists the running ones first, and then those that have closed last.
+        newest: Check only this many sagas, and no records. Temporal lists the running ones first, and then those that
+            have closed last.
+
+    Raises:
+        AuditError: The records can't be read.
     """
-    saga_ids = sorted(await list_saga_ids(client, task_queues, limit=newest))
-    by_saga = await bounded_gather(lambda saga_id: _stranded_steps(client, saga_id), saga_ids)
+    with_history = await list_saga_ids(client, task_queues, limit=newest)
+    revocable = set[str]()
+    if newest is None and (records := closed_sagas_of(client)):
+        revocable = await records.revocable_ids(task_queues)
+
+    async def stranded_in(saga_id: str) -> list[StrandedStep]:
+        read = read_recorded_saga if saga_id in with_history else read_closed
+        saga = await read(client, saga_id)
+        return _stranded_among(saga.steps, saga_id, tools_of(client)) if saga else []
+
+    by_saga = await bounded_gather(stranded_in, sorted(with_history | revocable))
     return list(chain.from_iterable(by_saga))
 
 
-async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
-    saga = await read_recorded_saga(client, saga_id)
-    if saga is None:
-        return []
+def _stranded_among(steps: Iterable[RecordedStep], saga_id: str, tools: Toolset) -> list[StrandedStep]:
     stranded: list[StrandedStep] = []
-    for step in saga.steps:
-        problem = _why_not_undoable(step, tools_of(client)) if step.in_effect else ""
+    for step in steps:
+        problem = _why_not_undoable(step, tools) if step.in_effect else ""
         if problem:
             stranded.append(StrandedStep(saga_id=saga_id, step_no=step.no, tool=step.tool, problem=problem))
     return stranded

@@ -16,12 +16,14 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import ToolsetInterceptor, tools_of
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
-from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
+from countermand.saga.recovery.saga_reader import SagaNotFound, list_saga_ids, read_saga
+from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation.client import revoke
 from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
+from countermand.testing import until
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.deleted_histories import delete_history
@@ -71,6 +73,31 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
     assert await active_kinds(env) == ["message"]
     assert (await env.world.operations()).count("payments.refund") == 1
     assert (await reconcile(client)).findings == ()
+
+
+async def test_a_build_without_a_tool_strands_an_order_that_has_only_its_record(env: DemoEnv, tmp_path: Path) -> None:
+    order = (await env.run_plan(*ORDER_PLAN)).id
+    await in_the_log(tmp_path, order)
+    await delete_history(env.client, order)
+
+    async def is_unlisted() -> bool:
+        return order not in await list_saga_ids(env.client)
+
+    await until(is_unlisted)
+    others = Toolset(*(tool for name, tool in tools_of(env.client).items() if name != "provision_cluster"))
+    interceptors = [ToolsetInterceptor(others), open_records(Settings(state_folder=tmp_path))]
+    new_build = Client(
+        env.client.service_client,
+        namespace=env.client.namespace,
+        data_converter=env.client.data_converter,
+        interceptors=interceptors,
+    )
+
+    for task_queues in ([], [env.task_queue]):
+        stranded = await stranded_steps(new_build, task_queues)
+        assert [(step.saga_id, step.tool) for step in stranded] == [(order, "provision_cluster")]
+    assert await stranded_steps(new_build, ["another-application"]) == []
+    assert await stranded_steps(env.client) == []
 
 
 async def test_a_key_outlives_the_histories_of_its_attempts(env: DemoEnv, tmp_path: Path) -> None:
