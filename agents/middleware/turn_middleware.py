@@ -1,6 +1,7 @@
 """``TurnMiddleware``: lets an agent follow the options of ``chat``, ``web`` and ``batch``."""
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -89,6 +90,8 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         self._retries = ModelRetryMiddleware[Any, Any](max_retries=1, retry_on=is_temporary, on_failure="error")
         # Providers' clients are slow to create.
         self._clients = LRUCache[tuple[str, int], BaseChatModel](maxsize=8)
+        # The runs of several threads share this middleware, and the cache is not thread-safe.
+        self._clients_lock = threading.Lock()
 
     @override
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], _Response]) -> Any:
@@ -136,11 +139,10 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             return resolve_model(name, models)
         # A script that has changed on disk is read again.
         version = (name, script_version(name))
-        client = self._clients.get(version)
-        if client is None:
-            client = resolve_model(name, models)
-            self._clients[version] = client
-        return client
+        with self._clients_lock:
+            if version not in self._clients:
+                self._clients[version] = resolve_model(name, models)
+            return self._clients[version]
 
 
 def _context_of(request: _Request) -> TurnContext:

@@ -73,9 +73,10 @@ class ClientLease:
 
         Without a deadline, the current client only saved its state. A parallel task may do so after the pause.
         """
-        self.duration = deadline or self.duration
-        self.is_paused = self.is_paused or deadline is not None
-        self.awaits_message = for_message
+        if deadline is not None:
+            self.duration = deadline
+            self.is_paused = True
+            self.awaits_message = for_message
         self.renew()
 
     def resume(self, holder: str) -> None:

@@ -9,7 +9,7 @@ A read costs no round trip to Temporal. It becomes a step only if the saga has t
 """
 
 from collections.abc import Generator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import NoReturn
@@ -340,11 +340,15 @@ class CallScope:
             if not source or source is transaction.options.principal:
                 # This scope names no principal, or is the one from which the saga has its own.
                 continue
-            # The function fails if its graph was run without a context. That graph then acts for the saga's principal.
-            with suppress(AttributeError, LookupError, TypeError):
+            try:
                 transaction.apply_options()
                 principal = source(get_runtime()) if callable(source) else source
-                transaction.check_principal(principal)
+            except (AttributeError, LookupError, TypeError):
+                if get_runtime().context is not None:
+                    raise
+                # The function's graph was run without a context, and so acts for the saga's principal.
+                continue
+            transaction.check_principal(principal)
 
     def _calling_tool(self) -> str | None:
         """The name of this transaction's declared tool within whose code the calling code runs, if there is one."""

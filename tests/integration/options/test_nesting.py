@@ -1,13 +1,15 @@
 """What the matrix does not try: when a conflict is raised, and inner options that repeat the outer ones."""
 
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.runtime import Runtime
 
-from countermand import Countermand, CountermandError, Policy
+from countermand import Countermand, CountermandError, Policy, Principal
 from countermand.saga.model.model_budgets import Budget, ModelBudgets
 from tests.support.own_graphs import GO, THREAD, Desk, chain, simulated_settings
 
@@ -64,3 +66,19 @@ def test_a_nested_run_may_inherit_an_idempotency_key_but_not_have_its_own(tmp_pa
         sagas.wrap(chain(inner)).invoke(GO, keyed)
 
     assert desk.made == desk.booked == ["seat"]
+
+
+@pytest.mark.parametrize(("context", "booked"), [(None, ["seat"]), ({"usr": "eve"}, [])])
+def test_an_inner_principal_function_may_fail_only_for_want_of_a_context(
+    sagas: Countermand, desk: Desk, context: dict[str, str] | None, booked: list[str]
+) -> None:
+    def user_of(run: Runtime[Any]) -> Principal:
+        return Principal(user=run.context["user"])
+
+    inner = sagas.wrap(desk.agent("book:seat"), principal=user_of)
+    outer = sagas.wrap(chain(inner), principal=Principal(user="ada"))
+
+    with suppress(KeyError):
+        outer.invoke(GO, context=context)
+
+    assert desk.made == booked

@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
@@ -24,9 +24,12 @@ from countermand import (
     irreversible,
 )
 from countermand.agents.langgraph.builtin_tools import abort_transaction
+from countermand.agents.langgraph.calls.scope import CallScope
+from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.operations import InvalidCompletion, StepCompletion, complete, settled
 from countermand.testing.servers import until
-from tests.support.own_graphs import GO, THREAD, Desk
+from countermand.tools.adapters.saga_tool import current_scope
+from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
 class Bank:
@@ -250,3 +253,19 @@ async def test_a_call_that_was_locking_beside_a_pending_one_is_made_later(sagas:
     await agent.ainvoke(None, THREAD)
 
     assert (desk.booked, bank.log) == (["room", "room"], ["pay a"])
+
+
+def test_a_saga_still_awaits_a_message_after_a_late_task_has_saved_its_state(sagas: Countermand, desk: Desk) -> None:
+    transactions: list[Transaction] = []
+
+    def book(_state: object) -> None:
+        desk.book(f"night {len(transactions)}")
+        transactions.append(cast("CallScope", current_scope()).transaction)
+
+    agent = sagas.wrap(chain(book, checkpointer=InMemorySaver()), keep_open=timedelta(minutes=1))
+    agent.invoke(GO, THREAD)
+    transactions[0].engine.submit(transactions[0].save()).result()
+
+    agent.invoke(GO, THREAD)
+
+    assert desk.booked == ["night 0", "night 1"]
