@@ -256,13 +256,21 @@ def _one_name(app: str) -> str:
     return app
 
 
+_REMOVED = {
+    "tools": f"name your application in {PREFIX}APP",
+    "graph": f"name your application in {PREFIX}APP",
+    "max_activity_retries": f"limit retries with {PREFIX}RECOVERY_SECONDS",
+}
+"""The settings of earlier releases, each with what to do instead."""
+
+
 def _reject_removed(given: dict[str, object]) -> None:
-    """Raise ``SettingsInvalid`` for a removed setting. Ignoring it would start a worker without the user's tools."""
-    for name in ("tools", "graph"):
+    """Raise ``SettingsInvalid`` for a removed setting. A worker that ignored it would not do what its user expects."""
+    for name, instead in _REMOVED.items():
         variable = f"{PREFIX}{name.upper()}"
         # An unknown variable of ``.env`` is given under its whole name.
         if os.environ.get(variable) or given.get(name) or given.get(variable.lower()):
-            raise SettingsInvalid(f"{variable} was removed: unset it, and name your application in {PREFIX}APP")
+            raise SettingsInvalid(f"{variable} was removed: unset it, and {instead}")
 
 
 class Settings(BaseSettings):

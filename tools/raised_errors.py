@@ -137,7 +137,8 @@ class ToolErrorClassifier:
         if self.is_read or isinstance(error, CountermandError):
             return ""
         waits_for_default_window = self.has_probe and self.guarantees.late_calls_within is None
-        if waits_for_default_window and not self.guarantees.idempotent and self._is_transient(raised):
+        could_be_resent_sooner = waits_for_default_window and not self.guarantees.idempotent
+        if could_be_resent_sooner and self._is_transient(raised):
             return _ADVISE_WINDOW
         if _is_rate_limit(error) or was_never_sent(error, self.already_handled):
             # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was rejected.
@@ -145,7 +146,9 @@ class ToolErrorClassifier:
                 return _ADVISE_SINGLE_WRITE
         elif kind := self.type_to_declare(raised):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
-            return f"If {_full_name(kind)} always means that nothing happened, {change}"
+            refusal = f"If {_full_name(kind)} always means that nothing happened, {change}"
+            # An error that we don't recognize may be transient all the same, such as that of a locked database.
+            return f"{refusal}. {_ADVISE_WINDOW}" if could_be_resent_sooner else refusal
         if self.guarantees.idempotent or self.has_probe:
             # The saga can already resolve an unknown outcome by itself.
             return ""

@@ -138,7 +138,7 @@ _add_command(
     _INSPECT,
     """List tool calls that wait for approval; grant or refuse them.
 
-    Example: countermand approvals grant chat-1a2b3c4d/t2:3
+    Example: countermand approvals grant chat-1a2b3c4d/t2:a1
     """,
 )
 _add_command(
@@ -147,7 +147,7 @@ _add_command(
     """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
 
     The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
-    attention, 1 error. A paused batch exits with 7.
+    attention, 1 error, 7 not finished, as in a paused batch.
 
     Example: countermand batch run orders.jsonl --graph app:agent
     """,

@@ -201,7 +201,9 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
         if declared is not None:
             parts.append(declared)
     if not parts:
-        parts = [_default_summary(step) for step in steps]
+        # Two calls that differ only in their ids have the same text, and must not look like one call.
+        counts = Counter(map(_default_summary, steps))
+        parts = [text if count == 1 else f"{text} ({count} calls)" for text, count in counts.items()]
     return " · ".join(dict.fromkeys(parts))
 
 

@@ -60,10 +60,17 @@ def test_another_process_gets_the_same_settings(monkeypatch: pytest.MonkeyPatch)
     assert Settings().model_dump() == settings.model_dump()
 
 
-@pytest.mark.parametrize("variable", ["COUNTERMAND_TOOLS", "COUNTERMAND_GRAPH"])
+@pytest.mark.parametrize(
+    ("variable", "successor"),
+    [
+        ("COUNTERMAND_TOOLS", "COUNTERMAND_APP"),
+        ("COUNTERMAND_GRAPH", "COUNTERMAND_APP"),
+        ("COUNTERMAND_MAX_ACTIVITY_RETRIES", "COUNTERMAND_RECOVERY_SECONDS"),
+    ],
+)
 @pytest.mark.parametrize("place", ["environment", ".env"])
 def test_a_removed_variable_is_an_error(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str, place: str
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str, successor: str, place: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
     if place == ".env":
@@ -71,5 +78,5 @@ def test_a_removed_variable_is_an_error(
     else:
         monkeypatch.setenv(variable, "app:agent")
 
-    with pytest.raises(SettingsInvalid, match=f"^{variable} was removed: .* COUNTERMAND_APP$"):
+    with pytest.raises(SettingsInvalid, match=f"^{variable} was removed: .* {successor}$"):
         Settings()

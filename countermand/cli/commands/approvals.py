@@ -111,7 +111,7 @@ async def grant(
 ) -> int:
     """Approve a waiting call, or those of a batch.
 
-    Example: countermand approvals grant chat-1a2b3c4d/t2:3
+    Example: countermand approvals grant chat-1a2b3c4d/t2:a1
     """
     return await _decide(approval, ApprovalStatus.GRANTED, options, as_json=json_output)
 
@@ -122,7 +122,7 @@ async def refuse(
 ) -> int:
     """Refuse a waiting call, or those of a batch.
 
-    Example: countermand approvals refuse chat-1a2b3c4d/t2:3 --reason "too expensive"
+    Example: countermand approvals refuse chat-1a2b3c4d/t2:a1 --reason "too expensive"
     """
     return await _decide(approval, ApprovalStatus.REFUSED, options, as_json=json_output)
 

@@ -37,7 +37,7 @@ from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
+from countermand.saga.model.reports import CauseKind, CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import (
     ANONYMOUS,
@@ -291,7 +291,9 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
         return COMMITTED
     table = Table("saga", "state", "user", "started (UTC)", "what it did")
     for line in lines:
-        table.add_row(line.id, line.state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
+        is_revoked = line.cause is not None and line.cause.kind is CauseKind.REVOKED
+        shown_state = f"{line.state} (revoked)" if is_revoked else line.state
+        table.add_row(line.id, shown_state, line.user, f"{line.started:%Y-%m-%d %H:%M:%S}", one_line(line.summary))
     stdout().print(table if lines else "No sagas found.")
     return COMMITTED
 

@@ -1,6 +1,7 @@
 """What the errors of real clients say about a call's effect, however the tool wraps them."""
 
 import json
+import sqlite3
 from collections.abc import Callable, Generator
 from datetime import timedelta
 from functools import partial
@@ -134,6 +135,13 @@ def test_a_rejection_is_a_refusal_only_if_it_is_declared(client: str, provider: 
     assert (type(declared), str(declared)) == (ToolRefused, str(error))
     assert type(undeclared) is ClassifiedFault
     assert "always means that nothing happened, declare refusals=(" in str(undeclared)
+
+
+def test_an_unrecognized_error_of_a_tool_with_a_probe_names_the_option_that_would_resend_its_call() -> None:
+    locked = sqlite3.OperationalError("database is locked")
+
+    assert "late_calls_within" in str(judge(locked, has_probe=True))
+    assert "late_calls_within" not in str(judge(locked))
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -24,9 +24,10 @@ from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.reports import SagaState
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, Principal, StepContext
 from countermand.saga.records.encryption import envelope_of
-from countermand.saga.records.search import SagaQuery
+from countermand.saga.records.search import SagaQuery, contents_of
 from countermand.saga.records.store import SagaRecordStore, prepare
 from countermand.saga.storage.database import writing
 from countermand.saga.storage.rekeying import EncryptedColumns
@@ -65,6 +66,12 @@ async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Sag
         entry = RevokeEntry(seq=1, time=datetime.now(UTC), actor="user")
         log.append(saga.id, [entry], await prepare(client, saga))
     return SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=180))
+
+
+def test_a_summary_counts_the_calls_that_differ_only_in_their_ids() -> None:
+    steps = [*booking("a").steps, *booking("b").steps]
+
+    assert contents_of("a", SagaState.COMMITTED, steps, Toolset()).summary == "Book flight: Paris (2 calls)"
 
 
 async def test_appends_that_wait_share_a_transaction_and_a_faulty_one_fails_alone(
