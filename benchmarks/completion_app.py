@@ -63,9 +63,9 @@ class Contender(NamedTuple):
 
 CONTENDERS = (
     Contender("plain", "LangGraph", retries=False),
-    Contender("retrying", "LangGraph with retry middleware", retries=True),
-    Contender("interactive", "Countermand, 30 s", retries=True, is_wrapped=True),
-    Contender("batch", "Countermand, 10 min", retries=True, is_wrapped=True, recovery_seconds=600),
+    Contender("retrying", "LangGraph with retries", retries=True),
+    Contender("interactive", "Countermand", retries=True, is_wrapped=True),
+    Contender("batch", "Countermand, deadline of 10 min", retries=True, is_wrapped=True, recovery_seconds=600),
 )
 
 

@@ -129,7 +129,7 @@ def plot(points: list[Point], path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--json", action="store_true", help="print the points as one JSON object")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the curves, as in docs/images/load.png")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the curves into this image")
     parser.add_argument("--point", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.point:
