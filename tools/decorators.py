@@ -35,24 +35,23 @@ class EffectOptions(ToolOptions, total=False):
     """The keyword arguments that ``compensable``, ``restorable`` and ``irreversible`` accept, besides ``ToolOptions``.
 
     Attributes:
-        guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
-            ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
-        cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
-        success: Returns True for the result of a call that has had its effect. The outcome of any other result is
-            unknown, unless that is a refusal. Declare it if the tool returns its errors. Without it, every result is a
-            success unless it looks like an error, such as ``{"ok": False}``.
-        refusals: What means "no effect", besides ``ToolRefused``: exception classes, and functions that take a result.
-            An error of such a class is a refusal, unless it carries an HTTP status of 500 or more. A ``ToolException``
-            is judged by its cause. One without a cause is presumed to be a refusal, unless it is from an MCP tool or
-            ``refusals`` has no class, as in ``refusals=()``; an undo by key runs all the same. A result is a refusal if
-            a function returns True for it, unless it quotes a timeout, a broken connection or a server error, or the
-            tool's probe finds a new effect.
-        interrupts_first: The tool has no effect before its last ``interrupt()``. Without this, a call that interrupts
-            its graph is in doubt: LangGraph would run it again from its start.
+        guarantees: The provider's ``Guarantees``. By default it has none, or is idempotent if the tool takes
+            ``idempotency_key``.
+        cost: A ``Cost``, or ``"free"``. Under a limit on spending, a tool without either is refused.
+        success: A function that returns True for the result of a call that has had its effect. Declare it if the tool
+            returns its errors. The outcome of any other result is unknown, unless that is a refusal. By default, every
+            result is a success unless it looks like an error, such as ``{"ok": False}``.
+        refusals: The exception classes, and the functions of a result, that mean that a call had no effect, as
+            ``ToolRefused`` does. The outcome stays unknown if the error has an HTTP status of 500 or more, or if the
+            result quotes a timeout, a broken connection or a server error. A ``ToolException`` is judged by its cause.
+            One without a cause is presumed to be a refusal, unless it is from an MCP tool, or you pass no class, as in
+            ``refusals=()``.
+        interrupts_first: With True, the tool has no effect before its last ``interrupt()``. Otherwise a call that
+            interrupts its graph is in doubt, because LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
-            replace it, such as ``["hotel"]``; with ``()``, only the same arguments do. Without this option, a model's
-            first write of a run also replaces the refused calls of its tool that name the same ids, unless the tool
-            has a price or is irreversible.
+            replace it, such as ``["hotel"]``. With ``()``, they must not differ. By default, a model's first write of a
+            run also replaces the refused calls of its tool that name the same ids, unless the tool has a price or is
+            irreversible.
 
     Example::
 
@@ -141,7 +140,7 @@ def compensable(
         read: Returns the object that the call has created, or None if it is gone; with parameters like the undo's. The
             undo then runs only if nobody has changed that object since the call. Otherwise it is a conflict.
         fields: The fields of that object that are compared; by default all.
-        record: Picks what the saga keeps of a result: what the undo gets, and also a run that is resumed.
+        record: Picks what the saga keeps of a result. The undo gets that value, and so does a run that is resumed.
         options: See ``EffectOptions`` and ``ToolOptions``.
 
     Returns:
@@ -189,12 +188,15 @@ def restorable(
             The arguments that it takes also name the lock by which sagas take turns, unless you pass ``locks=``.
         write: Sets the fields in its parameter ``value``, and no others. None stands for a field that the object did
             not have. A tool gets each field as an argument.
-        delete: Deletes the object. Without it, a call is refused if its object does not exist yet.
-        deletes: Whether the call deletes its object, which ``write`` then creates again. A rename is not a deletion.
+        delete: Deletes the object. Pass it if the call may create the object, as a PUT does. Otherwise a call on a
+            missing object is refused.
+        deletes: Whether the call deletes its object. ``write`` then has to create it again, from all of its fields. A
+            rename is not a deletion.
         fields: The fields that are compared and restored; by default all. Leave out those that the provider sets
-            itself, such as ``updated_at``.
-        sets: Returns the fields that a call sets, with their new values as ``read`` shows them. No other change is
-            then taken for the call's. By default these are the call's arguments that are named after fields.
+            itself, such as ``updated_at``, but list all that the call changes.
+        sets: Returns the fields that a call sets, with their new values as ``read`` shows them. No other change then
+            counts as the call's. By default these are the call's arguments that are named after fields. Pass it if they
+            have other names, or if the provider fills in a field whose argument was left out.
         version: The field with the object's version or ETag. ``write`` and ``delete`` get it as ``version``, and must
             raise if the provider has a newer one. The undo then overwrites no change that comes while it runs.
         options: See ``EffectOptions`` and ``ToolOptions``.
@@ -279,8 +281,8 @@ def irreversible(
 
     Args:
         target: The function or LangChain tool.
-        probe: Looks up a call that got no response.
-        record: Picks what the saga keeps of a result.
+        probe: Looks up a call that got no response, as for ``compensable``.
+        record: Picks what the saga keeps of a result, as for ``compensable``.
         options: See ``EffectOptions`` and ``ToolOptions``.
 
     Returns:

@@ -40,8 +40,8 @@ class OptionNestingRule(Enum):
     Attributes:
         SCOPE: It applies to the calls within that graph or block.
         SAGA: It applies to the whole saga. It raises if the saga already has another value.
-        OUTERMOST_GRAPH: It needs a run's thread or result. It applies within a block, and raises within a graph.
-        OUTERMOST: It decides how the saga begins or ends, and so it raises.
+        OUTERMOST_GRAPH: It applies within a block. It raises within a graph, because it needs a run's thread or result.
+        OUTERMOST: It raises, because it decides how the saga begins or ends.
     """
 
     SCOPE = auto()

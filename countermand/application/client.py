@@ -85,7 +85,7 @@ class Countermand:
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
             which must be text or numbers, are recorded with each step, so that any process can restore them.
         metrics: The ``host:port`` at which this process serves its metrics for Prometheus, such as ``127.0.0.1:9464``.
-        settings: By default from ``COUNTERMAND_*`` variables.
+        settings: The ``Settings``; by default those of the ``COUNTERMAND_*`` variables and of ``.env``.
 
     Raises:
         ValueError: The name or a duration is invalid.
@@ -183,26 +183,29 @@ class Countermand:
         Args:
             graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
                 A test's mock of a graph is returned as it is.
-            principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``.
+            principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``. By default the
+                run is anonymous.
             policy: Limits and approvals; by default those that the tools declare.
-            rollback: What undoes a run. ``on_refusal``: a refusal that no later call has replaced, unfinished work, an
-                error or a cancellation. ``on_error``: only an error or a cancellation that ends the run.
-                ``on_request``: none of these. ``abort_transaction``, a failed ``check`` and a revocation always do. A
-                run that has failed and is not undone is reported as ``kept``.
-            on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
-                state's ``messages`` end with a notice of what was undone.
+            rollback: What undoes a run. With ``on_refusal``, that is a refusal that no later call has replaced,
+                unfinished work, an error or a cancellation. With ``on_error``, it is only an error or a cancellation
+                that ends the run. With ``on_request``, it is none of these. ``abort_transaction``, a failed ``check``
+                and a revocation always undo it. A run that has failed and is not undone is reported as ``kept``.
+            on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. That state
+                must have ``messages``, which then end with a notice of what was undone.
             approvals: How a run asks for an approval: by an interrupt in the format of LangChain's human-in-the-loop
                 middleware (``structured``), or with a sentence that takes "yes" or "no" (``text``). Both need a
                 checkpointer. With ``inbox``, the call blocks until ``countermand approvals`` or the web page decides.
-            progress: Write an event to the ``custom`` stream for each step and undo, and for the report.
-            keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
+            progress: Whether each step, each undo and the report write an event to the ``custom`` stream.
+            keep_open: How long the saga stays open for the thread's next message, instead of committing; see
+                ``KeepOpenMiddleware``. It can't be combined with ``on_request``.
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
-            undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
+            undeclared: What happens to any other undeclared tool. With ``report``, a rollback names it if it has run.
+                With ``refuse``, the run stops before that tool starts.
             on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
                 the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
-            check: Gets the final state and the report of a run, before its commit and its queued calls; also if the run
-                had no effect. If it returns False, raises, or takes longer than the ``lease``, the saga is rolled
-                back. It may be async.
+            check: A function, sync or async, that gets the final state and the report of a run before its commit and
+                its queued calls, also if the run had no effect. If it returns False, raises, or takes longer than the
+                ``lease``, the saga is rolled back.
             budgets: Once model calls have used up the budget of the thread or of the tenant's day, the next one waits
                 for a person. Each model call then makes a round trip, and so starts the run's saga.
             may_end_early: The nodes whose early end leaves no work undone, such as one that writes a title, or a

@@ -94,7 +94,7 @@ class Limits(FrozenModel):
     """How much may be spent. Calls that were refused or undone don't count.
 
     Attributes:
-        tools: By tool: its calls in one saga, and their total price.
+        tools: For each tool, a limit on its calls in one saga, and on their total price.
         agents: The same for each agent, by the name that ``create_agent`` was given. A tool that is listed here is
             refused to all agents for which it is not, so that a misspelled name lifts no limit.
         saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
@@ -128,16 +128,19 @@ class Policy(FrozenModel):
     The default policy has no limits, but enforces everything that the tools declare.
 
     Attributes:
-        tools: The tools that may be called; None allows all that the worker serves.
-        limits: Calls beyond these are refused.
-        approvals: By tool: ``never``, ``always``, ``irreversible`` or ``above AMOUNT``; replaces the tool's own rule.
-        approval_within: After this time, a request for approval expires, and its call is refused.
-        four_eyes: Whether approvals must come from another person than the saga's user.
-        check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
-            if trusted code, and no model, chooses the arguments.
-        taint: What needs an approval once the session has read third parties' text. ``values``: a call with a sensitive
-            value that comes neither from the user nor from a trusted tool, and any effect that has no sensitive
-            value. ``strict``: also every other effect.
+        tools: The tools that may be called; None allows all.
+        limits: The ``Limits`` on calls and on money. A call beyond them is refused.
+        approvals: For each tool, when a call needs an approval: ``never``, ``always``, ``irreversible``, or above a
+            price in minor units, as in ``above 50000``. This replaces the tool's own rule.
+        approval_within: After this time, a request for approval expires, and its call is refused. It can be up to 7
+            days.
+        four_eyes: Whether approvals must come from another person than the saga's user. Without a user, a call that
+            needs an approval is refused. A revocation of the saga also needs a second person.
+        check_ownership: Whether the ids in a call's arguments are checked. False also turns off the functions in
+            ``Trust(owns=...)``, so pass it only if trusted code, and no model, chooses the arguments.
+        taint: What needs an approval once the session has read untrusted text. With ``values``, that is a call with a
+            sensitive value that comes neither from the user nor from a trusted tool, and any effect that has no
+            sensitive value. With ``strict``, every other effect needs one too.
         all_or_none: Groups of tools, irreversible ones last. A saga that has used one of a group can commit only when
             it has used all, so that a model can't commit half an order.
 

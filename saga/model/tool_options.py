@@ -24,10 +24,11 @@ class Cost:
     """What a call costs, for limits and approvals by amount.
 
     Args:
-        price: Returns ``Money``; its parameters name arguments of the call, or take all as ``args``. Read-only.
-        purchase: The argument that names what is bought. Limits count a purchase once, although both its payment and
-            its delivery have its price.
-        paid_by: The tool that pays for the same purchase, which must be called first.
+        price: A function that returns the price as ``Money``, and changes nothing. Its parameters name arguments of the
+            call, or take all of them as ``args``.
+        purchase: The argument that identifies what is bought, such as ``quote_id``. Limits then count a purchase once,
+            although both its payment and its delivery have its price.
+        paid_by: The tool that pays for the same purchase, which must be called first. It needs ``purchase``.
 
     Example::
 
@@ -49,18 +50,21 @@ class Cost:
 
 @dataclass(frozen=True, kw_only=True)
 class Guarantees:
-    """What the provider promises. By default nothing: a call is made once, and undone only on proof that it landed.
+    """What the provider promises, which decides how a call is resent and undone. By default it promises nothing.
 
     Args:
-        idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
-            call is retried, and can be undone without its result.
+        idempotent: The provider applies one effect for each idempotency key. A call is then resent with its key, and an
+            undo that takes ``call_key`` can run without the call's result. A tool that takes ``idempotency_key`` has
+            this guarantee by default, unless you pass ``guarantees=``: then state it there.
         single_write: The tool's last request is its only write, and its client does not repeat it by itself. A refused
-            connection or HTTP 429 then shows that the call had no effect, so it is resent even without key or probe.
+            connection or HTTP 429 then shows that the call had no effect, so it is resent even without a key or a
+            probe.
         rejects_late_calls: The provider refuses a call that arrives after its undo, so the saga need not watch for one.
-        late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
-            default five minutes, or the timeout of an attempt if that is longer. Without a key, the call is resent only
-            after this time, and an irreversible one only if this is declared. A step that was undone is checked for
-            this time in the background, and keeps its locks.
+            It needs ``idempotent`` and an undo by key.
+        late_calls_within: How long a request without a response may still take effect, or stay hidden from the probe.
+            By default this is five minutes, or the timeout of an attempt if that is longer. Without a key, such a call
+            is resent only after this time, and an irreversible one only if you declare it. If the call is undone, the
+            saga watches for it this long, and keeps its locks.
 
     Example::
 
@@ -83,26 +87,30 @@ class Execution:
     """How a tool's calls are run.
 
     Args:
-        timeout: The time limit of one attempt. By default 10 seconds; five minutes for an effect that has neither a key
-            nor a probe; and none for a read that its graph runs without the saga.
-        lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy.
-        max_attempts: The most attempts at a call. By default, only ``SagaOptions.recovery_timeout`` limits them.
-        undo_timeout: The time limit of one attempt at the undo; by default five minutes, or with a ``timeout``, that
-            time and at least 10 seconds.
-        undo_attempts: Attempts at the undo while the saga's caller waits; by default ``max_attempts``, and at least 5.
-            After them it is retried in the background, for ``SagaOptions.heal_for``.
+        timeout: The time limit of one attempt. By default it is 10 seconds, or five minutes for an effect that has
+            neither a key nor a probe. A read that a graph runs without its saga has none.
+        lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy. A read
+            can't set it.
+        max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
+            the recovery deadline, and any other error gets at most three attempts.
+        undo_timeout: The time limit of one attempt at the undo. By default it is five minutes. If you set ``timeout``,
+            the default is that time, and at least 10 seconds.
+        undo_attempts: The attempts at the undo while the saga's caller waits. The default is 5, or ``max_attempts`` if
+            that is more. After them, the undo is retried in the background for ``SagaOptions.heal_for``.
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is. It then neither waits
             for a failing undo, nor makes the undos of earlier steps wait when it fails.
-        on_failure: After the last attempt: ``rollback`` (default for effects) or ``continue`` (default for reads).
-            A plan continues only if this is declared, and then can't use the result in a later step.
-        parallel: With False, its call runs alone: after the calls before it in the model's message, and before the
+        on_failure: What follows a call that has failed for another reason than a refusal: ``rollback``, the default for
+            an effect, or ``continue``, the default for a read. A saga continues only once the call is known to have
+            left no effect. A plan continues only if this is declared, and then can't use the result in a later step.
+        parallel: With False, a call runs alone: after the calls before it in the model's message, and before the
             declared effects that follow it.
         after: The tools whose calls in the same message must succeed before this one starts, in whichever order the
             model has written them. If one fails, this call is refused.
-        provider: A name for the account that it calls, if that limits calls per second. All attempts at its calls,
-            probes and undos, in all processes, share the rate in ``COUNTERMAND_PROVIDER_RATES``.
-        max_bytes: Maximum size of the arguments, and of the result, as JSON. Larger arguments are refused before the
-            call; a call with a larger result is undone.
+        provider: A name for the account that the tool calls, if that limits calls per second. All attempts at its
+            calls, probes and undos share the rate in ``COUNTERMAND_PROVIDER_RATES``. Processes share it through Redis.
+        max_bytes: The maximum size of the arguments, and of the result, as JSON. Larger arguments are refused before
+            the call, and a call with a larger result is undone. Arguments can never exceed 950,000 bytes, and a result
+            can only with an external storage for payloads.
 
     Example::
 
@@ -145,19 +153,22 @@ class Trust:
     """Which of a call's values an agent may rely on. It may only pass ids that a tool returned in its conversation.
 
     Args:
-        argument_ids: What arguments name, where their names don't show it as ``payment_id`` does. None for an id that
-            the user gives, and that the tool checks itself.
-        result_ids: The same for the fields of the result.
+        argument_ids: The kind of id in each argument whose name does not show it: with ``{"source": "payment"}``,
+            ``source`` is checked like a ``payment_id``. With ``{"order_id": None}``, the user may supply that id, and
+            the tool itself must check its owner.
+        result_ids: The same for the fields of the result: with ``{"id": "bike"}``, agents can pass the result's ``id``
+            on as a ``bike_id``.
         untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
         trusted_fields: The only fields of the result that can be the source of a sensitive value, such as a verified
-            sender. A name counts only at its least depth. By default all, or none with ``untrusted_output``.
-        sensitive: The arguments that name a call's target, which third parties must not choose: recipient, account,
-            URL, credential, or the thing to delete. Once a session has read their text, every effect needs an approval,
-            unless it has such values and each comes from the user or a trusted tool, as does each link in another
-            argument. A read needs one only for an untrusted value; its ``url`` is sensitive by default.
-        owns: By kind of id, a function that returns whether the id may be used, whether or not a tool returned it. It
-            asks by name for the id (``order_id``), the ``principal``, or the ids of a kind that tools returned in the
-            conversation (``user_ids``). If it raises, the call is refused.
+            sender. A name counts only at the outermost level that has it. By default all fields can, or none with
+            ``untrusted_output``.
+        sensitive: The arguments that name a call's target, which third parties must not choose: a recipient, an
+            account, a URL, a credential, or the thing to delete. After untrusted text, a call needs an approval unless
+            their values come from the user or a trusted tool, as must each link in another argument. An effect without
+            a sensitive value always needs one then. The ``url`` of a read is sensitive by default.
+        owns: For each kind of id, a function that returns whether the id may be used, whether or not a tool returned
+            it. Its parameters name the id (``order_id``), the ``principal``, or the ids of a kind that tools returned
+            in the conversation (``user_ids``). If it raises, the call is refused.
 
     Example::
 
@@ -229,17 +240,18 @@ class ToolOptions(TypedDict, total=False):
     """The keyword arguments that all tool decorators accept.
 
     Attributes:
-        approval: When a person must approve a call: ``always``, ``never``, or by default if it is ``irreversible``.
+        approval: When a person must approve a call: ``always``, ``never``, or ``irreversible``. The last is the
+            default, and asks only if the tool is irreversible.
         locks: Business keys that no other saga may change until this one has committed or the step is undone, as
             templates over the arguments: ``["account:{source}", "sku:{items.sku}"]``.
         once_per: The arguments that identify a business action: ``["order_id"]``. A call with the same values, in any
             saga of the application and tenant, gets the first one's result and is not made, unless that was undone.
-        outbox: For an irreversible tool: its call is queued, and runs only if the saga commits.
+        outbox: With True, the call of an irreversible tool is queued, and runs only if the saga commits.
         formerly: The names that the tool had in earlier releases, the oldest first. It undoes the calls that were
             recorded under them, and its ``once_per`` counts those calls.
-        execution: Timeouts, retries and concurrency.
-        trust: Ids, their owners, and untrusted text.
-        monitoring: What reconciliation and reports need.
+        execution: An ``Execution``: timeouts, retries, the order of calls, size limits and a shared rate.
+        trust: A ``Trust``: ids, their owners, and untrusted text.
+        monitoring: A ``Monitoring``: what reconciliation and reports need.
 
     Example::
 

@@ -250,7 +250,7 @@ class SagaOptions(FrozenModel):
     Attributes:
         recovery_timeout: How long a call is retried or probed after its first fault, before the saga rolls back. By
             default 30 seconds, and 10 minutes for a batch's line. With zero, only three quick, safe attempts are made.
-        max_attempts: The most attempts at a call whose tool sets no such limit. By default, only the time is limited.
+        max_attempts: The most attempts at a call whose tool sets no such limit.
         heal_for: How long an unavailable undo is retried in the background before the saga needs attention.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
             server has no such attribute (a workflow on the time-skipping test server hangs on it).

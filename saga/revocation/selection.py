@@ -37,18 +37,19 @@ class Selection(SagaFilters):
     """Which committed or kept sagas of a tenant to revoke. All given filters must match.
 
     Attributes:
-        tenant: The tenant.
+        tenant: The tenant whose sagas are chosen.
         user: The user on whose behalf they ran. Pass the signed-in user, so that they reach only their own sagas.
-        thread: The ``thread_id`` of a wrapped graph, or the session of a conversation.
+        thread: The ``thread_id`` of a wrapped graph, with or without a checkpointer, or the session of a conversation.
         batch: The id of a batch.
         tool: A tool that they have called.
         build: The build id of the worker that ran them.
-        id: The id of a saga, or of something that it has made at a provider.
+        id: The id of a saga, or of an object that it has made at a provider.
         since: They began at or after this time.
         until: They began before this time.
-        after: They began after the saga with this id, such as a turn of the thread.
-        last: Only the newest of them.
-        task_queue: That of their application. ``Countermand.preview_revoke`` sets its own.
+        after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must belong to the same
+            tenant and user.
+        last: Only the newest of them. Once that is revoked, the one before it is the newest.
+        task_queue: The task queue of their application. ``Countermand.preview_revoke`` sets its own.
 
     A filter that is passed must have a value. Otherwise a missing user id would choose the sagas of all users.
 
