@@ -143,7 +143,7 @@ async def run(
         str,
         Parameter(
             help="TOOL[:KIND]: inject a fault at the tool's first call, or at the step with this number. Kinds: "
-            "refusal (the default), lost-answer, kill, failing-undo; with --real, late-request and repeated-request."
+            "refusal (the default), lost-response, kill, failing-undo; with --real, late-request and repeated-request."
         ),
     ] = "",
     real: Annotated[
@@ -162,7 +162,7 @@ async def run(
     Exit codes: 0 the same as recorded; 1 a difference, an undo that leaves its effect, or an error; 2 usage. With
     --fault, the saga's ending takes the place of 0: 0 committed, 3 compensated, 4 needs attention.
 
-    Example: countermand replay run trip.json --graph app:agent --fault book_hotel:lost-answer
+    Example: countermand replay run trip.json --graph app:agent --fault book_hotel:lost-response
     """
     bundle = await asyncio.to_thread(load_bundle, path)
     chosen = _graph_named(graph)

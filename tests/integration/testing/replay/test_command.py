@@ -119,7 +119,7 @@ async def test_the_command_shows_the_steps_and_what_is_not_tested(
     ("options", "problem"),
     [
         (("--fault", "bok"), "they are 1 book"),
-        (("--fault", "book:fire"), "use one of refusal, lost-answer"),
+        (("--fault", "book:fire"), "use one of refusal, lost-response"),
         (("--fault", "book:late-request"), "let book run with real= or --real"),
         (("--state", "travel:state"), "name them with real= or --real"),
         (("--volatile", "("), "no regular expression"),

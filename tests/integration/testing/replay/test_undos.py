@@ -70,7 +70,7 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("kind", ["lost-answer", "failing-undo"])
+@pytest.mark.parametrize("kind", ["lost-response", "failing-undo"])
 async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Countermand, kind: str) -> None:
     agency = Agency()
     graph = two_agents(sagas, agency.typed_tool())
@@ -91,11 +91,11 @@ async def test_a_lost_answer_needs_attention_if_only_the_result_identifies_the_e
     graph = sagas.wrap(desk.agent("book:flight", checkpointer=InMemorySaver()))
     path = await recorded(sagas, graph, "A trip")
 
-    replay_bundle(graph, path, fault="book:lost-answer", ending="needs_attention")
+    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention")
     assert desk.booked == ["flight"]
 
     # The real tool ends the same way, and its second booking does remain.
-    replay_bundle(graph, path, fault="book:lost-answer", ending="needs_attention", real=["book"])
+    replay_bundle(graph, path, fault="book:lost-response", ending="needs_attention", real=["book"])
     assert desk.booked == ["flight", "flight"]
 
 
