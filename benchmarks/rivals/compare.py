@@ -9,16 +9,18 @@ import asyncio
 import json
 import sys
 import tempfile
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+import traceback
+from collections.abc import AsyncGenerator, Generator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass
+from itertools import product
 from pathlib import Path
 
 from faults import FAULTS, HELD_S, Fault, Trial
 from processes import Desk, interpreter, start_desk
-from results import Result, tables, write_page
+from results import KINDS, Result, Verdicts, tables, write_page
 from speed import Speed, measure_speed
-from verdict import Verdict, judge
+from verdict import Ending, Verdict, judge
 
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import ServerPorts, run_servers
@@ -28,7 +30,7 @@ from order_desk.testing import WorldUnderTest
 CONTENDERS = {
     name: Path(__file__).with_name("contenders") / f"{name}.py"
     for name in (
-        "countermand_plan",
+        "countermand_agent",
         "temporal_by_hand",
         "langgraph_on_temporal",
         "dbos_steps",
@@ -37,6 +39,11 @@ CONTENDERS = {
         "sagashield_kernel",
     )
 }
+
+AT_A_TIME = 6
+"""How many contenders meet their faults at a time. Faults mostly wait, but more would distort their timing."""
+
+FAILED = Verdict(outcome="partial", ending="error")
 
 
 @dataclass(frozen=True)
@@ -53,15 +60,9 @@ class Bench:
         folder.mkdir(exist_ok=True)
         return await start_desk(interpreter(CONTENDERS[name]), CONTENDERS[name], folder, self.environment)
 
-    async def judge_all(self, name: str) -> dict[str, Verdict | None]:
-        """The verdicts on a contender's orders, one for each fault; None if its library has no such request."""
-        verdicts: dict[str, Verdict | None] = {}
-        for number, fault in enumerate(FAULTS):
-            verdicts[fault.title] = await self._judge(name, fault, f"{name.replace('_', '-')}-{number}")
-            print(f"{name}: {fault.title}: {verdicts[fault.title] or 'n/a'}", file=sys.stderr)
-        return verdicts
+    async def judge(self, name: str, fault: Fault, order: str) -> Verdict | None:
+        """The verdict on a contender's order under a fault; None if its library has no such request."""
 
-    async def _judge(self, name: str, fault: Fault, order: str) -> Verdict | None:
         async def start() -> Desk:
             return await self.start(name, order)
 
@@ -70,55 +71,88 @@ class Bench:
         try:
             if fault.needs not in trial.desks[0].verbs:
                 return None
-            blocked = False
-            try:
-                await fault.play(trial)
-                # What a library does in the background, or on a restart, counts as well.
-                await trial.ask("recover")
-            except TimeoutError:
-                blocked = True
+            ending = await _play(fault, trial)
             # A call that was on its way may still arrive.
             await asyncio.sleep(HELD_S)
-            return judge(await self.world.ledger(), blocked=blocked, must_complete=fault.must_complete)
+            return judge(await self.world.ledger(), ending=ending, must_complete=fault.must_complete)
         finally:
             for desk in trial.desks:
                 await desk.kill()
 
-    async def time_all(self, names: list[str]) -> dict[str, Speed]:
-        """The speeds of contenders, which run at the same time and place their orders in turn."""
-        await self.world.reset()
-        desks = {name: await self.start(name, name) for name in names}
-        speeds = await measure_speed(desks)
-        for desk in desks.values():
-            await desk.kill()
-        return speeds
+
+async def _play(fault: Fault, trial: Trial) -> Ending:
+    try:
+        await fault.play(trial)
+    except TimeoutError:
+        return "blocked"
+    try:
+        # What a library does in the background, or on a restart, counts as well.
+        await trial.ask("recover")
+    except TimeoutError:
+        return "still under way"
+    return "needs a person" if trial.needs_person else "over"
 
 
 @asynccontextmanager
-async def new_bench() -> AsyncGenerator[Bench]:
-    """Run a Temporal server and a world."""
+async def new_bench(kind: str) -> AsyncGenerator[Bench]:
+    """Run a Temporal server, and a world that is used as this kind of providers."""
     async with AsyncExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         (folder / "logs").mkdir()
-        settings, ports = Settings(), ServerPorts().with_free_ports()
+        settings = Settings()
+        ports = stack.enter_context(ServerPorts().reserved())
         started = (servers.temporal(settings, ports, folder), servers.world(ports, folder))
         await stack.enter_async_context(run_servers(*started))
         endpoints = servers.endpoints_of(settings, ports)
-        environment = {"WORLD_URL": endpoints.world_url, "TEMPORAL_HOST": endpoints.temporal_host}
+        environment = {"WORLD_URL": endpoints.world_url, "TEMPORAL_HOST": endpoints.temporal_host, "PROVIDERS": kind}
         yield Bench(WorldUnderTest(endpoints.world_url), folder, environment)
 
 
+@contextmanager
+def _printing_errors() -> Generator[None]:
+    """Print an error and continue, so that the other results are not lost. The tables show what is missing."""
+    try:
+        yield
+    except Exception:  # noqa: BLE001 - it is printed
+        traceback.print_exc()
+
+
+async def judge_all(name: str, kind: str, free: asyncio.Semaphore) -> Verdicts:
+    """The verdicts on a contender's orders with a kind of providers, one for each fault."""
+    verdicts: Verdicts = {fault.title: FAILED for fault in FAULTS}
+    with _printing_errors():
+        async with free, new_bench(kind) as bench:
+            for number, fault in enumerate(FAULTS):
+                with _printing_errors():
+                    verdicts[fault.title] = await bench.judge(name, fault, f"{name.replace('_', '-')}-{number}")
+                print(f"{name}, {kind}: {fault.title}: {verdicts[fault.title] or 'n/a'}", file=sys.stderr)
+    return verdicts
+
+
+async def time_all(names: list[str]) -> dict[str, Speed]:
+    """The speeds of contenders, which share their servers and place their orders in turn."""
+    speeds: dict[str, Speed] = {}
+    with _printing_errors():
+        async with new_bench("with keys") as bench, AsyncExitStack() as running:
+            desks: dict[str, Desk] = {}
+            for name in names:
+                with _printing_errors():
+                    desks[name] = await bench.start(name, name)
+                    running.push_async_callback(desks[name].kill)
+            speeds = await measure_speed(desks)
+    return speeds
+
+
 async def compare(names: list[str]) -> dict[str, Result]:
-    """Judge the contenders side by side, since faults mostly wait; then time them on the same servers."""
+    """Judge the contenders side by side, and then time them."""
     for name in names:
         # Installing blocks the event loop, so it must not overlap with a fault.
         interpreter(CONTENDERS[name])
-    async with AsyncExitStack() as stack:
-        benches = [await stack.enter_async_context(new_bench()) for _ in names]
-        verdicts = dict(zip(names, await asyncio.gather(*map(Bench.judge_all, benches, names)), strict=True))
-    async with new_bench() as bench:
-        speeds = await bench.time_all(names)
-    return {name: Result.of(CONTENDERS[name], verdicts[name], speeds[name]) for name in names}
+    free = asyncio.Semaphore(AT_A_TIME)
+    judging = {(name, kind): asyncio.create_task(judge_all(name, kind, free)) for name, kind in product(names, KINDS)}
+    verdicts = {name: {kind: await judging[name, kind] for kind in KINDS} for name in names}
+    speeds = await time_all(names)
+    return {name: Result.of(CONTENDERS[name], verdicts[name], speeds.get(name)) for name in names}
 
 
 def main() -> None:

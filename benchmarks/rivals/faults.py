@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-import httpx2
 from processes import Desk
 
 from countermand.testing.servers import until
@@ -17,26 +16,31 @@ OUTAGE_S = 20.0
 """Longer than the retries of a call."""
 
 DEADLINE_S = 60.0
-"""After this time, a request counts as blocked. All retries and leases of the contenders are shorter."""
+"""How long the comparison waits for a request, and then for what a library does in the background."""
 
 
 @dataclass
 class Trial:
-    """One order of one contender. ``start`` starts another process of the contender, over the same state."""
+    """One order of one contender. ``start`` starts another process of the contender, over the same state.
+
+    ``needs_person`` says whether the contender has reported that.
+    """
 
     world: WorldUnderTest
     order: str
     start: Callable[[], Awaitable[Desk]]
     desks: list[Desk] = field(default_factory=list[Desk])
+    needs_person: bool = False
 
     async def ask(self, verb: str, desk: int = 0) -> None:
         """Send a request about the order.
 
         Raises:
-            TimeoutError: It is blocked.
+            TimeoutError: It is not over in time.
         """
         async with asyncio.timeout(DEADLINE_S):
-            await self.desks[desk].ask(verb, self.order)
+            if await self.desks[desk].ask(verb, self.order):
+                self.needs_person = True
 
     async def hold(self, operation: str) -> Callable[[], Awaitable[bool]]:
         """Delay an operation's next call; returns a condition that is met once that call is on its way."""
@@ -55,8 +59,10 @@ class Trial:
         return placing
 
     async def restart(self, desks: int = 1) -> None:
-        """Kill the contender's process, and start this number of new ones."""
+        """Kill the contender's process, and start this number of new ones once the held call has landed."""
         await self.desks.pop().kill()
+        # Otherwise only the contenders that start slowly would find the call's effect.
+        await asyncio.sleep(HELD_S)
         self.desks += await asyncio.gather(*(self.start() for _ in range(desks)))
 
 
@@ -81,6 +87,11 @@ async def _refused(trial: Trial) -> None:
 
 async def _answer_lost(trial: Trial) -> None:
     await trial.world.fault("cloud.create_cluster", "drop", effect="after", times=1)
+    await trial.ask("place")
+
+
+async def _request_lost(trial: Trial) -> None:
+    await trial.world.fault("cloud.create_cluster", "drop", times=1)
     await trial.ask("place")
 
 
@@ -132,10 +143,8 @@ async def _recovered_twice(trial: Trial) -> None:
 
 async def _deliver_late(trial: Trial) -> None:
     """The request for the cluster, which a proxy still had, arrives after the order has ended."""
-    body = {"plan": "small", "region": "eu-west", "reference": trial.order}
     await trial.world.clear_faults()
-    async with httpx2.AsyncClient(base_url=trial.world.url) as proxy:
-        await proxy.post("/cloud/create_cluster", json=body, headers={"Idempotency-Key": f"{trial.order}:3"})
+    await trial.ask("deliver_late")
 
 
 async def _lands_after_errors(trial: Trial) -> None:
@@ -178,6 +187,7 @@ FAULTS = (
     Fault("none", _none),
     Fault("the last step is refused", _refused),
     Fault("one response is lost", _answer_lost),
+    Fault("one request is lost", _request_lost),
     Fault("all responses of a step are lost", _all_answers_lost),
     Fault("503, for good", _unavailable),
     Fault("cancelled during a call", _cancelled, needs="cancel"),

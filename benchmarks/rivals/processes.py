@@ -18,7 +18,7 @@ from uv import find_uv_bin
 
 
 class ContenderError(Exception):
-    """A contender's script failed in a way that it does not expect. The comparison ends, because it would be unfair."""
+    """A contender's script failed in a way that it does not expect. Its order gets no verdict."""
 
     def __init__(self, problem: str, log: Path) -> None:
         super().__init__(f"{problem}\n{log.read_text('utf-8', errors='replace')[-2000:]}")
@@ -30,6 +30,7 @@ class Response(BaseModel):
     verbs: frozenset[str] = frozenset()
     number: int = 0
     error: str = ""
+    needs_person: bool = False
 
 
 class Desk:
@@ -40,11 +41,11 @@ class Desk:
         self._process = process
         self._log = log
         self._numbers = count()
-        self._asked: dict[int, asyncio.Future[None]] = {}
+        self._asked: dict[int, asyncio.Future[bool]] = {}
         self._reading = asyncio.create_task(self._read())
 
-    async def ask(self, verb: str, order: str) -> None:
-        """Send a request, and wait until the contender has handled it.
+    async def ask(self, verb: str, order: str) -> bool:
+        """Send a request, and wait until the contender has handled it. Returns whether the order needs a person.
 
         Raises:
             ContenderError: It failed, or its process ended.
@@ -53,7 +54,7 @@ class Desk:
         handled = self._asked[number] = asyncio.get_running_loop().create_future()
         requests = cast("asyncio.StreamWriter", self._process.stdin)
         requests.write(json.dumps({"number": number, "verb": verb, "order": order}).encode() + b"\n")
-        await handled
+        return await handled
 
     async def kill(self) -> None:
         """Kill the process with SIGKILL, which cancels all requests."""
@@ -73,7 +74,7 @@ class Desk:
             if response.error:
                 asked.set_exception(ContenderError(response.error, self._log))
             else:
-                asked.set_result(None)
+                asked.set_result(response.needs_person)
         for asked in self._asked.values():
             if not asked.cancelled():
                 asked.set_exception(ContenderError("its process ended", self._log))
@@ -85,7 +86,8 @@ def interpreter(script: Path) -> str:
     if "# /// script" not in script.read_text("utf-8"):
         return sys.executable
     uv = find_uv_bin()
-    subprocess.run([uv, "sync", "--quiet", "--script", script], check=True)  # noqa: S603 - our own script
+    # A contender starts anew for each fault, and Python may be set not to keep its bytecode.
+    subprocess.run([uv, "sync", "--quiet", "--compile-bytecode", "--script", script], check=True)  # noqa: S603 - our own script
     lookup = subprocess.run([uv, "python", "find", "--script", script], check=True, capture_output=True, text=True)  # noqa: S603
     return lookup.stdout.strip()
 

@@ -12,6 +12,14 @@ from verdict import Verdict
 PAGE = Path(__file__).parents[2] / "docs/concepts/rivals.md"
 GENERATED = "<!-- 'python benchmarks/rivals/compare.py' generates everything below. -->\n"
 
+KINDS = ("with keys", "without keys")
+"""The kinds of providers; ``contenders/providers.py`` is the client of both."""
+
+Verdicts = dict[str, Verdict | None]
+"""By the fault's title; None if the library has no such request."""
+
+_UNFINISHED = ("needs a person", "still under way", "blocked")
+
 
 @dataclass(frozen=True)
 class Result:
@@ -20,37 +28,32 @@ class Result:
     Attributes:
         title: Its name, from the first line of its script.
         versions: The versions that the script pins.
-        verdicts: By the fault's title; None if the library has no such request.
-        p50_ms: Duration of an order without a fault, one at a time.
+        verdicts: By the kind of providers.
+        p50_ms: Duration of an order without a fault, one at a time; None if the measurement has failed.
         per_s: Orders per second, several at a time.
     """
 
     title: str
     versions: list[str]
-    verdicts: dict[str, Verdict | None]
-    p50_ms: float
-    per_s: float
+    verdicts: dict[str, Verdicts]
+    p50_ms: float | None
+    per_s: float | None
 
     @classmethod
-    def of(cls, script: Path, verdicts: dict[str, Verdict | None], speed: Speed) -> "Result":
+    def of(cls, script: Path, verdicts: dict[str, Verdicts], speed: Speed | None) -> "Result":
         """The result of a contender's script."""
         source = script.read_text("utf-8")
         title = (ast.get_docstring(ast.parse(source)) or script.stem).partition(":")[0]
-        return cls(title, re.findall(r'"([\w-]+==[\w.]+)"', source), verdicts, speed.p50_ms, speed.per_s)
+        versions = re.findall(r'"([\w-]+==[\w.]+)"', source)
+        return cls(title, versions, verdicts, speed.p50_ms if speed else None, speed.per_s if speed else None)
 
 
 def tables(results: Iterable[Result]) -> str:
-    """The verdicts by fault, and the totals and speed by contender, in Markdown."""
+    """The verdicts and their totals for each kind of providers, and the speeds, in Markdown."""
     columns = list(results)
-    outcomes = [[fault, *(str(result.verdicts[fault] or "n/a") for result in columns)] for fault in columns[0].verdicts]
-    return (
-        _table(["fault", *(result.title for result in columns)], outcomes)
-        + "\n"
-        + _table(
-            ["", "consistent", "effects left", "duplicates", "blocked", "p50, ms", "orders/s", "versions"],
-            [[result.title, *_totals(result), ", ".join(result.versions) or "this repository"] for result in columns],
-        )
-    )
+    sections = [f"### Providers {kind}\n\n{_verdict_tables(columns, kind)}" for kind in KINDS]
+    speeds = _table(["", "p50, ms", "orders/s", "versions"], [_speed(result) for result in columns])
+    return "\n".join([*sections, f"### Speed\n\n{speeds}"])
 
 
 def write_page(results: Mapping[str, Result]) -> None:
@@ -59,16 +62,32 @@ def write_page(results: Mapping[str, Result]) -> None:
     PAGE.write_text(f"{written}{GENERATED}\n{tables(results.values())}", "utf-8")
 
 
-def _totals(result: Result) -> list[str]:
-    verdicts = [verdict for verdict in result.verdicts.values() if verdict is not None]
+def _verdict_tables(results: list[Result], kind: str) -> str:
+    outcomes = [
+        [fault, *(str(result.verdicts[kind][fault] or "n/a") for result in results)]
+        for fault in results[0].verdicts[kind]
+    ]
+    totals = [[result.title, *_totals(result.verdicts[kind])] for result in results]
+    return (
+        _table(["fault", *(result.title for result in results)], outcomes)
+        + "\n"
+        + _table(["", "consistent", "effects left", "duplicates", *_UNFINISHED], totals)
+    )
+
+
+def _totals(by_fault: Verdicts) -> list[str]:
+    verdicts = [verdict for verdict in by_fault.values() if verdict is not None]
     return [
         f"{sum(verdict.consistent for verdict in verdicts)} of {len(verdicts)}",
         str(sum(len(verdict.remaining) for verdict in verdicts)),
         str(sum(verdict.duplicates for verdict in verdicts)),
-        str(sum(verdict.blocked for verdict in verdicts)),
-        f"{result.p50_ms:.0f}",
-        f"{result.per_s:.1f}",
+        *(str(sum(verdict.ending == ending for verdict in verdicts)) for ending in _UNFINISHED),
     ]
+
+
+def _speed(result: Result) -> list[str]:
+    figures = ["**error**"] * 2 if result.p50_ms is None else [f"{result.p50_ms:.0f}", f"{result.per_s:.1f}"]
+    return [result.title, *figures, ", ".join(result.versions) or "this repository"]
 
 
 def _table(heading: list[str], rows: list[list[str]]) -> str:

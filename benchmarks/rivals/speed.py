@@ -1,15 +1,18 @@
 """How fast contenders place orders without a fault."""
 
 import asyncio
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from statistics import median
 from time import perf_counter
 
-from processes import Desk
+from processes import ContenderError, Desk
 
 ROUNDS, SERIAL, CROWD, CONCURRENCY = 3, 10, 40, 10
 """Rounds, and in each the orders one at a time, the orders several at a time, and how many at a time."""
+
+ROUND_DEADLINE_S = 120
 
 
 @dataclass
@@ -31,16 +34,26 @@ class Speed:
 
 
 async def measure_speed(desks: Mapping[str, Desk]) -> dict[str, Speed]:
-    """Place orders with each contender in turn, so that other load on the machine slows all of them."""
+    """Place orders with each contender in turn, so that other load on the machine slows all of them.
+
+    A contender that fails is left out.
+    """
     speeds = {name: Speed() for name in desks}
-    for name, desk in desks.items():
-        await desk.ask("place", f"{name}-warm")
     for turn in range(ROUNDS):
-        for name, desk in desks.items():
-            order = f"{name}-{turn}".replace("_", "-")
-            speeds[name].alone += [await _place(desk, f"{order}-alone-{number}") for number in range(SERIAL)]
-            speeds[name].rates.append(await _crowd(desk, order))
+        for name, speed in list(speeds.items()):
+            try:
+                async with asyncio.timeout(ROUND_DEADLINE_S):
+                    await _measure_round(desks[name], f"{name}-{turn}".replace("_", "-"), speed)
+            except (ContenderError, OSError) as error:
+                print(f"{name}: speed: {error!r}", file=sys.stderr)
+                del speeds[name]
     return speeds
+
+
+async def _measure_round(desk: Desk, order: str, speed: Speed) -> None:
+    await desk.ask("place", f"{order}-warm")
+    speed.alone += [await _place(desk, f"{order}-alone-{number}") for number in range(SERIAL)]
+    speed.rates.append(await _crowd(desk, order))
 
 
 async def _place(desk: Desk, order: str) -> float:

@@ -40,11 +40,15 @@ class ScopeDesk:
         self._log = log
         self._placing: dict[str, asyncio.Task[None]] = {}
 
-    async def place(self, order: str) -> None:
+    async def place(self, order: str) -> bool:
         """Run the saga in a task of its own, which can be cancelled."""
         self._placing[order] = asyncio.create_task(self._place(order))
-        with suppress(SagaAborted, asyncio.CancelledError):
-            await self._placing[order]
+        try:
+            with suppress(asyncio.CancelledError):
+                await self._placing[order]
+        except SagaAborted as aborted:
+            return not aborted.report.clean
+        return False
 
     async def _place(self, order: str) -> None:
         async with saga_scope(name=order, wal=self._log):
@@ -58,12 +62,13 @@ class ScopeDesk:
         """Cancel the task."""
         self._placing[order].cancel()
 
-    async def recover(self, _order: str) -> None:
+    async def recover(self, _order: str) -> bool:
         """Run the daemon until no saga waits for the lease of its lost process."""
         daemon = RecoveryDaemon(self._log.path)
         waiting = {Resolution.SKIPPED_ACTIVE, Resolution.SKIPPED_CLAIMED}
-        while any(outcome.resolution in waiting for outcome in await daemon.recover_all()):  # noqa: ASYNC110 - leases expire without an event
+        while waiting & (resolutions := {outcome.resolution for outcome in await daemon.recover_all()}):  # noqa: ASYNC110 - leases expire without an event
             await asyncio.sleep(1)
+        return Resolution.NEEDS_HUMAN in resolutions
 
 
 @asynccontextmanager

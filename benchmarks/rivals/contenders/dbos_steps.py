@@ -54,6 +54,13 @@ def undo_steps(steps: list[str], order: str) -> None:
         undo_step(step, order)
 
 
+@DBOS.workflow()
+def undo_cancelled(order: str) -> None:
+    """Undo all steps once the last call has ended. Without keys, an undo would miss a call that is still on its way."""
+    DBOS.sleep(providers.TIMEOUT_S)
+    undo_steps(list(providers.STEPS), order)
+
+
 class DbosDesk:
     """Starts workflows."""
 
@@ -74,7 +81,7 @@ class DbosDesk:
         """Cancel the workflow. It can't run any further step then, so another one undoes its steps."""
         await DBOS.cancel_workflow_async(order)
         with SetWorkflowID(f"undo-{order}"):
-            undoing = DBOS.start_workflow(undo_steps, list(providers.STEPS), order)
+            undoing = DBOS.start_workflow(undo_cancelled, order)
         await asyncio.to_thread(undoing.get_result)
 
 

@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import sys
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
@@ -11,21 +12,28 @@ from importlib import import_module
 from pathlib import Path
 from typing import Protocol
 
+import providers
+
 
 class Desk(Protocol):
     """A contender that places orders.
 
     It may also have ``cancel`` and ``terminate``, with the same signature, if its library has the concept; and if it
     has conversations, ``edit``, which places an order by a message and then replaces that message with another order.
+    Each returns True if the library has reported that the order needs a person.
     """
 
-    async def place(self, order: str) -> None:
+    async def place(self, order: str) -> bool | None:
         """Place an order. Returns when it is over, whatever its outcome."""
         ...
 
-    async def recover(self, order: str) -> None:
+    async def recover(self, order: str) -> bool | None:
         """Do what the library's documentation says for after a crash. Returns when that is over."""
         ...
+
+
+async def _deliver_late(order: str) -> None:
+    await asyncio.to_thread(providers.deliver_late, order)
 
 
 async def serve(open_desk: Callable[[Path], AbstractAsyncContextManager[Desk]]) -> None:
@@ -42,11 +50,13 @@ async def serve(open_desk: Callable[[Path], AbstractAsyncContextManager[Desk]]) 
 
         async def handle(number: int, verb: str, order: str) -> None:
             try:
-                await getattr(desk, verb)(order)
-            except Exception as error:  # noqa: BLE001 - reported, and ends the comparison: contenders catch what is expected
+                handler = _deliver_late if verb == "deliver_late" else getattr(desk, verb)
+                needs_person = await handler(order)
+            except Exception as error:  # noqa: BLE001 - reported as an error: contenders catch what is expected
+                traceback.print_exc()
                 respond(number=number, error=repr(error))
             else:
-                respond(number=number)
+                respond(number=number, needs_person=bool(needs_person))
 
         respond(verbs=[verb for verb in ("place", "recover", "cancel", "terminate", "edit") if hasattr(desk, verb)])
         running: set[asyncio.Task[None]] = set()

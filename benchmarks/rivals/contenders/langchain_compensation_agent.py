@@ -13,7 +13,7 @@ A scripted model calls the four tools in order, so that no LLM is involved.
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import providers
@@ -51,10 +51,10 @@ class ScriptedModel(BaseChatModel):
         return ChatResult(generations=[ChatGeneration(message=answer)])
 
 
-def tool(name: str, call: Callable[[str, str], dict[str, str]], step: str) -> StructuredTool:
+def tool(name: str, call: Callable[[str, str], object], step: str) -> StructuredTool:
     """A tool that makes a step's call, or undoes it."""
 
-    def run(order: str) -> dict[str, str]:
+    def run(order: str) -> object:
         return call(step, order)
 
     return StructuredTool.from_function(run, name=name, description=name)
@@ -66,12 +66,9 @@ class AgentDesk:
     def __init__(self, checkpointer: SqliteSaver) -> None:
         self._checkpointer = checkpointer
 
-    async def place(self, order: str) -> None:
+    async def place(self, order: str) -> bool:
         """Run the agent."""
-        with suppress(SagaCriticalFailure):
-            await asyncio.to_thread(
-                self._agent(CompensationLog()).invoke, {"messages": [("user", order)]}, _thread(order)
-            )
+        return await self._run(order, {"messages": [("user", order)]}, CompensationLog())
 
     async def edit(self, order: str) -> None:
         """Run the agent, and then again from the thread's first checkpoint, as LangGraph's documentation does."""
@@ -80,11 +77,17 @@ class AgentDesk:
         *_, first = agent.get_state_history(_thread(order))  # pyright: ignore[reportAttributeAccessIssue]
         await asyncio.to_thread(agent.invoke, {"messages": [("user", f"{order}-edited")]}, first.config)
 
-    async def recover(self, order: str) -> None:
+    async def recover(self, order: str) -> bool:
         """Restore the compensation log, as the documentation does, and continue the agent from its checkpoint."""
         restored = CheckpointMiddleware(checkpointer=self._checkpointer).restore_from_failure({"thread_id": order})
-        with suppress(SagaCriticalFailure):
-            await asyncio.to_thread(self._agent(restored or CompensationLog()).invoke, None, _thread(order))
+        return await self._run(order, None, restored or CompensationLog())
+
+    async def _run(self, order: str, request: object, log: CompensationLog) -> bool:
+        try:
+            await asyncio.to_thread(self._agent(log).invoke, request, _thread(order))
+        except SagaCriticalFailure:
+            return True
+        return False
 
     def _agent(self, log: CompensationLog) -> Runnable:
         # Without a shared log, the middleware forgets a call when the model's next turn begins.

@@ -19,8 +19,8 @@ from typing import Any, TypedDict
 
 from temporalio import workflow
 from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
-from temporalio.exceptions import ActivityError
+from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
 from temporalio.langgraph import LangGraphPlugin, graph
 from temporalio.worker import Worker
 
@@ -67,9 +67,12 @@ class PlaceOrder:
     @workflow.run
     async def run(self, order: str) -> None:
         """Place the order."""
+        steps = asyncio.create_task(graph("steps").compile().ainvoke({"order": order, "made": 0}))
         try:
-            await graph("steps").compile().ainvoke({"order": order, "made": 0})
+            await asyncio.shield(steps)
         except (ActivityError, asyncio.CancelledError):
+            # Without keys, an undo would miss a call that is still on its way.
+            await workflow.wait([steps])
             await graph("undos").compile().ainvoke({"order": order, "made": 0})
             raise
 
@@ -81,14 +84,15 @@ class LangGraphDesk:
         self._client = client
 
     async def place(self, order: str) -> None:
-        """Run the workflow."""
-        with suppress(WorkflowFailureError):
+        """Run the workflow, once for each order."""
+        with suppress(WorkflowFailureError, WorkflowAlreadyStartedError):
             await self._client.execute_workflow(
                 PlaceOrder.run,
                 order,
                 id=order,
                 task_queue=QUEUE,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             )
 
     async def recover(self, order: str) -> None:

@@ -20,8 +20,8 @@ from pathlib import Path
 
 from temporalio import activity, workflow
 from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
-from temporalio.exceptions import ActivityError
+from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
 from temporalio.worker import Worker
 
 with workflow.unsafe.imports_passed_through():
@@ -55,14 +55,16 @@ class PlaceOrder:
     @workflow.run
     async def run(self, order: str) -> None:
         """Place the order."""
-        begun: list[str] = []
+        begun: dict[str, workflow.ActivityHandle[None]] = {}
         try:
             for step in providers.STEPS:
-                begun.append(step)
-                await workflow.execute_activity(
+                begun[step] = workflow.start_activity(
                     call_step, args=[step, order], start_to_close_timeout=TIMEOUT, retry_policy=RETRIES
                 )
+                await asyncio.shield(begun[step])
         except (ActivityError, asyncio.CancelledError):
+            # Without keys, an undo would miss a call that is still on its way.
+            await workflow.wait(list(begun.values()))
             for step in reversed(begun):
                 await workflow.execute_activity(undo_step, args=[step, order], start_to_close_timeout=TIMEOUT)
             raise
@@ -75,14 +77,15 @@ class TemporalDesk:
         self._client = client
 
     async def place(self, order: str) -> None:
-        """Run the workflow."""
-        with suppress(WorkflowFailureError):
+        """Run the workflow, once for each order."""
+        with suppress(WorkflowFailureError, WorkflowAlreadyStartedError):
             await self._client.execute_workflow(
                 PlaceOrder.run,
                 order,
                 id=order,
                 task_queue=QUEUE,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             )
 
     async def recover(self, order: str) -> None:

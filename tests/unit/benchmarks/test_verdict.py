@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.rivals.verdict import Verdict, judge
+from benchmarks.rivals.verdict import Ending, Verdict, judge
 from order_desk.world.ledger import LedgerEntry
 
 ALL = "+inventory +payments +cloud +dns"
@@ -43,4 +43,13 @@ def test_only_a_whole_order_that_is_over_is_consistent() -> None:
     assert judge([]).consistent
     assert not judge(ledger("+cloud")).consistent
     assert not judge(ledger(f"{ALL} +cloud")).consistent
-    assert not judge([], blocked=True).consistent
+    assert not judge([], ending="blocked").consistent
+    assert not judge([], ending="error").consistent
+
+
+@pytest.mark.parametrize("ending", ["needs a person", "still under way"])
+def test_an_unfinished_order_is_shown_as_such_and_is_consistent_only_if_nothing_remains(ending: Ending) -> None:
+    assert str(judge([], ending=ending)) == f"undone, **{ending}**"
+    assert judge([], ending=ending).consistent
+    assert not judge(ledger("+cloud"), ending=ending).consistent
+    assert not judge(ledger(ALL), ending=ending).consistent
