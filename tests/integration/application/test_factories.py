@@ -21,8 +21,8 @@ from langgraph.graph import START, MessagesState, StateGraph
 def builder(loop=None):
     async def answer(state, runtime):
         assert loop in (None, asyncio.get_running_loop()), "its clients belong to another loop"
-        await runtime.store.aput(("turns",), str(len(state["messages"])), {})
-        return {"messages": [("ai", f"turn {len(await runtime.store.asearch(('turns',)))}")]}
+        assert await runtime.store.asearch(("turns",)) == [], "its store is empty, and can be read"
+        return {"messages": [("ai", f"turn {sum(message.type == 'human' for message in state['messages'])}")]}
 
     return StateGraph(MessagesState).add_node(answer).add_edge(START, "answer")
 
