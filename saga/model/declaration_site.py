@@ -4,7 +4,12 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from importlib.machinery import ModuleSpec
+from pathlib import Path
 from typing import Self
+
+_SCRIPT_MODULES = ("__main__", "__mp_main__")
+"""The names under which Python runs a script, and under which ``multiprocessing`` runs it again in a child."""
 
 
 @dataclass
@@ -23,7 +28,11 @@ class DeclarationSite:
     def qualified_name(self) -> str:
         """The module and the name of the tool's code, which tell two tools of the same name apart in any process."""
         code = self.functions[0] if self.functions else None
-        return f"{getattr(code, '__module__', '')}:{getattr(code, '__qualname__', '')}"
+        module = getattr(code, "__module__", "")
+        if module in _SCRIPT_MODULES:
+            # One process may run ``python app.py``, and another may import ``app``.
+            module = _import_name(next(self.namespaces(), {})) or module
+        return f"{module}:{getattr(code, '__qualname__', '')}"
 
     def namespaces(self) -> Iterator[Mapping[str, object]]:
         """Yield the global variables of the module of each function."""
@@ -44,3 +53,12 @@ class DeclarationSite:
     def __deepcopy__(self, _memo: object) -> Self:
         # A copy of a bound method would copy its object, such as a client.
         return self
+
+
+def _import_name(script: Mapping[str, object]) -> str:
+    """The name by which a running script could be imported; empty if it has no file, as in a notebook."""
+    spec = script.get("__spec__")
+    if isinstance(spec, ModuleSpec):
+        # It was started with ``python -m``.
+        return spec.name
+    return Path(str(script.get("__file__") or "")).stem
