@@ -80,7 +80,7 @@ export function remains(heading, effects = []) {
       { class: "remains", "data-key": "remains" },
       h("h2", { class: "warning" }, icon("lock"), heading),
       h("ul", { class: "effects" }, effects.map(line)),
-      h("p", { class: "soft" }, "In this conversation, another such call needs an approval."),
+      h("p", { class: "soft" }, "In this conversation, another such call is refused or needs an approval."),
     )
   );
 }
