@@ -31,7 +31,8 @@ class DeclarationSite:
         module = getattr(code, "__module__", "")
         if module in _SCRIPT_MODULES:
             # One process may run ``python app.py``, and another may import ``app``.
-            module = _import_name(next(self.namespaces(), {})) or module
+            script = next(self.namespaces(), dict[str, object]())
+            module = _import_name(script) or module
         return f"{module}:{getattr(code, '__qualname__', '')}"
 
     def namespaces(self) -> Iterator[Mapping[str, object]]:
