@@ -132,7 +132,8 @@ async def test_a_batch_is_revoked_except_what_people_have_changed(
         return sum(title.startswith("issue") for title in issues.titles().values()) >= share * len(numbers)
 
     try:
-        _, batch_seconds = await commands.run("batch", "run", f"{tmp_path}/{batch}.jsonl", "--batch", batch)
+        # The test's other case may have run the same lines on this Temporal server.
+        _, batch_seconds = await commands.run("batch", "run", f"{tmp_path}/{batch}.jsonl", "--batch", batch, "--again")
         assert set(issues.titles().values()) == {"bad"}
         for number, title in theirs.items():
             issues.retitle(number, title)
