@@ -24,11 +24,11 @@ from copy import copy
 from datetime import timedelta
 from hashlib import file_digest, sha256
 from pathlib import Path, PurePosixPath
-from typing import Annotated, Any, Literal, TypeVar, cast
+from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
 from langchain_core.tools import BaseTool, StructuredTool
 from langgraph.prebuilt import ToolRuntime
-from pydantic import AfterValidator, BaseModel, create_model
+from pydantic import AfterValidator, BaseModel, ValidationError, create_model
 
 from countermand._files import make_private_folder
 from countermand.saga.model.changed_values import ChangedValue, UndoPreview
@@ -36,6 +36,7 @@ from countermand.saga.model.conflicts import Conflict, FieldDifference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.types import StepContext, UndoResult
+from countermand.tools.adapters.call_context import record_retention
 from countermand.tools.adapters.saga_tool import error_in, text_of
 from countermand.tools.decorators import compensable
 
@@ -59,9 +60,6 @@ _NO_FILE = "not a regular file"
 """The state of a path at which there is a link, a folder or a special file."""
 
 _MAX_BYTES = 100_000_000
-
-_FOLDER = "files"
-"""The folder of the saved files, within the state folder."""
 
 _SPARE_TIME = timedelta(days=30)
 """How much longer than its record a saga's copies are kept, since a saga can end long after its calls."""
@@ -197,6 +195,7 @@ class _FileChangeRecord(BaseModel):
         after: The states that the call has left; empty until it has ended.
         folders: The folders that the call has to create, innermost first.
         result: The tool's result, for a repeat of the call.
+        retention: For how long the application that made the call can revoke its sagas.
     """
 
     phase: Literal["new", "started", "done", "undoing", "closed"] = "new"
@@ -204,6 +203,13 @@ class _FileChangeRecord(BaseModel):
     after: dict[Path, str] = {}
     folders: list[Path] = []
     result: str = ""
+    retention: timedelta = timedelta()
+
+    @classmethod
+    def load(cls, folder: Path) -> Self:
+        """Read the record in a call's folder. Without one, the call is new."""
+        saved = folder / "record"
+        return cls.model_validate_json(saved.read_bytes()) if saved.exists() else cls()
 
     def save(self, folder: Path, **changes: object) -> "_FileChangeRecord":
         """Write and return a changed copy. It replaces the old file in one step, so a crash leaves a whole record."""
@@ -311,7 +317,8 @@ def _save_copies(folder: Path, paths: Sequence[Path]) -> _FileChangeRecord:
     new_folders: list[Path] = []
     for path in paths:
         new_folders += [parent for parent in path.parents if not parent.exists()]
-    return _FileChangeRecord().save(folder, phase="started", before=before, folders=new_folders)
+    record = _FileChangeRecord(retention=record_retention.get())
+    return record.save(folder, phase="started", before=before, folders=new_folders)
 
 
 # The undo, its preview, and the probe.
@@ -482,13 +489,13 @@ def _sync(*paths: Path) -> None:
 
 
 def _home() -> Path:
-    """Return the folder of the saved files, in ``Settings.state_folder``.
+    """Return the folder of the saved files, in the state folder that the environment names.
 
     The folder is not an argument of ``undoable``, so that one undo serves every root in every process.
     """
     default = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state", "countermand")
     chosen = os.environ.get("COUNTERMAND_TEST_FOLDER") or os.environ.get("COUNTERMAND_STATE_FOLDER")
-    return Path(chosen or default, _FOLDER).expanduser().resolve()
+    return Path(chosen or default, "files").expanduser().resolve()
 
 
 @contextmanager
@@ -498,16 +505,20 @@ def _opened(key: str) -> Generator[tuple[Path, _FileChangeRecord]]:
     make_private_folder(folder)
     with (folder.parent / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        saved = folder / "record"
-        record = _FileChangeRecord.model_validate_json(saved.read_bytes()) if saved.exists() else _FileChangeRecord()
-        yield folder, record
+        yield folder, _FileChangeRecord.load(folder)
 
 
-def delete_expired_copies(state_folder: Path, record_retention: timedelta) -> None:
-    """Delete the saved files of the sagas that can no longer be revoked. Workers call this, with their settings."""
-    oldest = time.time() - (record_retention + _SPARE_TIME).total_seconds()
-    for folder in (state_folder / _FOLDER).glob("*"):
-        # Another worker may be deleting the same folder.
-        with suppress(OSError):
-            if folder.is_dir() and folder.stat().st_mtime < oldest:
+def delete_expired_copies(retention: timedelta) -> None:
+    """Delete the saved files of the sagas that can no longer be revoked. Workers call this, with their retention."""
+    try:
+        folders = [*_home().glob("*/")]
+    except (OSError, RuntimeError):
+        # This user has no home folder, or may not read it. No call has saved a file there either.
+        return
+    for folder in folders:
+        # Another worker may be deleting the same folder. A record that can't be parsed is left alone.
+        with suppress(OSError, ValidationError):
+            age = timedelta(seconds=time.time() - folder.stat().st_mtime) - _SPARE_TIME
+            # Applications share these folders, and the one that made the call may keep its sagas for longer.
+            if age > retention and age > _FileChangeRecord.load(folder).retention:
                 shutil.rmtree(folder)

@@ -28,11 +28,12 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.pipeline.pipeline import ReserveSlot
 from countermand.saga.recovery.backup_restore import check_not_restored
 from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.settings import Queues, Settings, rates_in
+from countermand.tools.adapters.call_context import record_retention
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
 from countermand.tools.files import delete_expired_copies
@@ -71,10 +72,11 @@ async def serving(
 
         cache = ContextCache(redis)
         # These set context variables for the activities: where a session's facts are cached, which model files may be
-        # opened, and which sandbox runs scripts.
+        # opened, which sandbox runs scripts, and how long tools keep what their undos need.
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
+        stack.enter_context(bound(record_retention, audit.record_retention))
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
         rate_limits: dict[str, ReserveSlot] = {}
@@ -91,7 +93,7 @@ async def serving(
 
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
-        expiry = asyncio.create_task(_keep_deleting_expired(checkpoints, settings))
+        expiry = asyncio.create_task(_keep_deleting_expired(checkpoints, audit.record_retention))
         stack.callback(expiry.cancel)
 
         plugin = CountermandPlugin(
@@ -146,11 +148,10 @@ def _provider_rate_limits(redis: RedisConnection, settings: Settings) -> dict[st
     }
 
 
-async def _keep_deleting_expired(checkpoints: SqlCheckpointer, settings: Settings) -> None:
+async def _keep_deleting_expired(checkpoints: SqlCheckpointer, retention: timedelta) -> None:
     """Periodically delete the idle conversations and the saved files that have expired, until cancelled."""
-    retention = timedelta(days=settings.record_days)
     while True:
-        await asyncio.to_thread(delete_expired_copies, settings.state_folder, retention)
+        await asyncio.to_thread(delete_expired_copies, retention)
         try:
             await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)
         except AuditError as error:

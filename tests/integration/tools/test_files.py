@@ -277,26 +277,31 @@ def test_a_new_folder_stays_if_it_has_the_files_of_others(root: Path) -> None:
     assert (step.undo(), hashes(root).keys()) == (True, {"a", "new", "new/mine"})
 
 
-async def test_copies_expire_a_month_after_the_record_days_of_the_settings(
+async def test_copies_expire_a_month_after_the_record_days_of_the_application_that_made_them(
     temporal_local: Client, root: Path, tmp_path: Path
 ) -> None:
-    settings = settings_for(temporal_local, tmp_path / "state").model_copy(update={"record_days": 400})
+    # Neither application has the state folder of the environment, in which the copies of both are.
+    archive = settings_for(temporal_local, tmp_path / "archive").model_copy(update={"record_days": 400})
+    scratch = settings_for(temporal_local, tmp_path / "scratch").model_copy(update={"record_days": 1})
     before = hashes(root)
-    step = Step(root)
-    step.call("a", "x")
-    (revocable,) = (settings.state_folder / "files").glob("*/")
-    expired = Path(shutil.copytree(revocable, revocable.with_name("expired")))
-    for folder, days in ((revocable, 429), (expired, 431)):
-        then = folder.stat().st_mtime - timedelta(days=days).total_seconds()
-        os.utime(folder, (then, then))
+    write = writer(root)
+    async with Countermand(write, name="archive", settings=archive) as sagas:
+        async with sagas.transaction() as transaction:
+            await write.ainvoke({"file_path": "a", "text": "x"})
+        (revocable,) = (tmp_path / "state/files").glob("*/")
+        expired = Path(shutil.copytree(revocable, revocable.with_name("expired")))
+        for folder, days in ((revocable, 429), (expired, 431)):
+            then = folder.stat().st_mtime - timedelta(days=days).total_seconds()
+            os.utime(folder, (then, then))
 
-    async def has_expired() -> bool:
-        return not await asyncio.to_thread(expired.exists)
+        async def has_expired() -> bool:
+            return not await asyncio.to_thread(expired.exists)
 
-    async with Countermand(name="expiry", settings=settings):
-        await until(has_expired)
+        async with Countermand(name="scratch", settings=scratch):
+            await until(has_expired)
+        await sagas.arevoke(transaction.id, by="ada", reason="a mistake")
 
-    assert (step.undo("written"), hashes(root)) == (True, before)
+    assert hashes(root) == before
 
 
 def test_an_undo_fails_once_its_copies_are_gone(root: Path, tmp_path: Path) -> None:
