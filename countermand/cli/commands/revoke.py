@@ -4,8 +4,7 @@ The command has three forms:
 
 - ``revoke SAGA`` undoes that saga at once, unless it has a conflict or needs a second person.
 - ``revoke --batch relabel-7``, or with other filters, starts a ``RevocationJob``, which previews the undos of the
-  chosen
-  sagas. The command shows the preview, and the job runs the undos once that is confirmed.
+  chosen sagas. The command shows the preview, and the job runs the undos once that is confirmed.
 - ``revoke --job ID`` returns to an earlier job, to confirm, continue, stop or show it.
 """
 
@@ -25,7 +24,7 @@ from pydantic import JsonValue, ValidationError
 from rich.console import Console
 from temporalio.client import Client
 
-from countermand.cli.options.graphs import serve_local_undos
+from countermand.cli.options.graphs import GraphChoice, graph_option, serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, check_output_folder, checked_id, temporal_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
@@ -43,7 +42,7 @@ from countermand.cli.terminal.console import (
     with_hint,
 )
 from countermand.saga.model.exception_formatting import as_one_line, counted
-from countermand.saga.model.types import Principal
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.revocation.client import (
     ProgressCallback,
     RevocationReport,
@@ -121,6 +120,7 @@ async def revoke(
         bool, Parameter(help="With only an id: undo the steps up to the first conflict, to decide that afterwards.")
     ] = False,
     csv: Annotated[Path | None, Parameter(help="Write every step of the preview or the report to this file.")] = None,
+    graph: GraphChoice = None,
     by: By = None,
     reason: Annotated[str, Parameter(help="Why.")] = "revoked by an operator",
     json_output: Json = False,
@@ -130,15 +130,22 @@ async def revoke(
     A chosen saga is left whole if somebody has changed its objects since; the command then exits with 4. Ctrl-C stops
     the job, and --job continues it.
 
-    Example: countermand saga revoke --batch relabel-7 --dry-run
+    Example: countermand saga revoke --batch relabel-7 --graph app:agent --dry-run
     """
     who = checked_id("--by", by or getpass.getuser())
+    actor = f"operator:{who}"
     chosen = _chosen_by(filters, last=last, after=after)
     _check_form(chooses_sagas=bool(chosen or saga_id), job=job, stop=stop)
     needs_preview = bool(chosen.keys() - {"tenant"} or dry_run or csv)
     if saga_id and not needs_preview:
         scope = _selection(chosen, saga_id).scope
-        return await _revoke_one(saga_id, scope, who, reason, despite_conflicts=despite_conflicts, as_json=json_output)
+        async with temporal_client(serve_local_undos(graph)) as client:
+            revoking = revoke_saga(
+                client, saga_id, by=who, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
+            )
+            report = await with_hint(stderr(), NEEDS_WORKER, revoking)
+        _show_revoked(saga_id, report, as_json=json_output)
+        return exit_code_of(report.state)
 
     _check_options_of_job(csv, despite_conflicts=despite_conflicts)
     # ``--job`` may only show a job, so it needs no terminal. Without one, ``_is_confirmed`` then confirms nothing.
@@ -147,9 +154,7 @@ async def revoke(
         raise CommandError("nobody can confirm the preview here: pass --dry-run, or --yes", USAGE)
     selection = None if job else _selection(chosen, saga_id)
 
-    actor = f"operator:{who}"
-    serve_local_undos()
-    async with temporal_client() as client:
+    async with temporal_client(serve_local_undos(graph)) as client:
         job_id = job or ""
         if selection:
             job_id = await start_preview(client, selection, actor=actor)
@@ -164,14 +169,19 @@ async def revoke(
 
         may_undo = not dry_run and not stop
         if may_undo and _is_confirmed(found, yes=yes):
-            found = await run_job(client, job_id, actor=actor, reason=reason)
+            found = await run_job(client, job_id, actor=actor, reason=reason, graph=graph)
             if not json_output:
                 await show_revocation(client, found, stdout())
         await _export(client, found, csv, as_json=json_output)
 
     if _awaits_confirmation(found):
-        stderr().print(f"To undo them: countermand saga revoke --job {job_id}", soft_wrap=True)
+        stderr().print(f"To undo them: {_job_command(job_id, graph)}", soft_wrap=True)
     return _exit_code(found)
+
+
+def _job_command(job_id: str, graph: str | None) -> str:
+    """The command that confirms or continues a job."""
+    return f"countermand saga revoke --job {job_id} {graph_option(graph)}".rstrip()
 
 
 def _check_form(*, chooses_sagas: bool, job: str | None, stop: bool) -> None:
@@ -234,28 +244,13 @@ def _selection(given: dict[str, object], saga_id: str | None) -> Selection:
         raise CommandError(as_one_line(error), USAGE) from error
 
 
-async def _revoke_one(
-    saga_id: str, scope: Principal, who: str, reason: str, *, despite_conflicts: bool, as_json: bool
-) -> int:
-    serve_local_undos()
-    async with temporal_client() as client:
-        revoking = revoke_saga(
-            client,
-            saga_id,
-            by=who,
-            actor=f"operator:{who}",
-            reason=reason,
-            scope=scope,
-            despite_conflicts=despite_conflicts,
-        )
-        report = await with_hint(stderr(), NEEDS_WORKER, revoking)
+def _show_revoked(saga_id: str, report: SagaReport, *, as_json: bool) -> None:
     if as_json:
         print_json(report.model_dump(mode="json"))
     else:
         stdout().print(f"{saga_id}: {report.state}")
         for residual in report.residuals:
             stdout().print(f"  not undone: step {residual.step_no}, {one_line(residual.message)}")
-    return exit_code_of(report.state)
 
 
 def _ask_to_undo(preview: RevocationJobStatus) -> bool:
@@ -267,7 +262,9 @@ def _ask_to_undo(preview: RevocationJobStatus) -> bool:
         return False
 
 
-async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> RevocationReport:
+async def run_job(
+    client: Client, job_id: str, *, actor: str, reason: str, graph: str | None = None
+) -> RevocationReport:
     """Confirm a job, and show its progress. A cancellation stops the job."""
     try:
         return await _with_progress(
@@ -275,7 +272,7 @@ async def run_job(client: Client, job_id: str, *, actor: str, reason: str) -> Re
         )
     except asyncio.CancelledError:
         await stop_revoke(client, job_id)
-        stderr().print(f"Stopped. To continue: countermand saga revoke --job {job_id}", soft_wrap=True)
+        stderr().print(f"Stopped. To continue: {_job_command(job_id, graph)}", soft_wrap=True)
         raise
 
 

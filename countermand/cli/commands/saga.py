@@ -12,7 +12,7 @@ from temporalio.client import Client
 
 from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
-from countermand.cli.options.graphs import serve_local_undos
+from countermand.cli.options.graphs import GraphChoice, serve_local_undos
 from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, reading_client, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -456,6 +456,7 @@ async def resolve(
     accept: Annotated[
         bool, Parameter(help="Keep all effects, and count the saga as committed; requires --reason.")
     ] = False,
+    graph: GraphChoice = None,
     by: By = None,
     reason: Annotated[str, Parameter(help="Why.")] = "",
     json_output: Json = False,
@@ -481,13 +482,13 @@ async def resolve(
         step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason, despite_probe=despite_probe
     )
 
-    serve_local_undos()
-    async with temporal_client() as client:
+    settings = serve_local_undos(graph)
+    async with temporal_client(settings) as client:
         tools = await tools_for(client, saga_id)
         for known in await all_steps(client, saga_id):
             # Fail here if a toolset is missing: a worker without it would never respond.
             tools.named(known.tool)
-        decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision, load_approver(Settings())))
+        decided = await with_hint(stderr(), NEEDS_WORKER, decide(client, saga_id, decision, load_approver(settings)))
     if json_output:
         print_json(decided.model_dump(mode="json"))
     else:

@@ -13,6 +13,7 @@ Every worker serves a toolset's graph. The user's own graph or team is usually s
 sagas of the user's own graph run on its application's task queue, and the others on the settings' queue.
 """
 
+import shlex
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -315,24 +316,34 @@ def _with_checked_models(team: "Team", sagas: "Countermand") -> "Team":
     return team.model_copy(update={"agents": tuple(agents)})
 
 
-def serve_local_undos() -> None:
-    """Run the undos of the current folder's project until the process exits, if the servers are embedded.
+def serve_local_undos(graph: str | None) -> Settings:
+    """Run an application's undos until the process exits, if its servers are embedded. Returns the settings to use.
 
     On a cluster, its workers run them: an operator's copy of the project may be configured for other providers.
-    """
-    settings = Settings()
-    if not settings.embedded:
-        return
 
+    Args:
+        graph: The option ``--graph``. By default, the application is that of the settings or the current folder.
+    """
+    if graph:
+        sagas = choose_application(graph).sagas
+        if sagas.settings.embedded:
+            at_exit.enter_context(sagas)
+        return sagas.settings
+
+    settings = Settings()
     # A project that can't be loaded is not an error, since the saga may belong to another application. If the saga does
     # need this project, the command will say which worker it waits for.
     with suppress(CountermandError, CommandError):
-        chosen = default_graph()
-        if chosen is None:
-            return
-        sagas = choose_application(chosen).sagas
-        if sagas.settings.embedded:
-            at_exit.enter_context(sagas)
+        if settings.embedded and (project := default_graph()):
+            serve_local_undos(project)
+    return settings
+
+
+def graph_option(graph: str | None, team: str | None = None) -> str:
+    """The option by which the user has named the agents, for the commands that are suggested."""
+    if graph:
+        return f"--graph {shlex.quote(graph)}"
+    return f"--team {shlex.quote(team)}" if team else ""
 
 
 def check_model(name: str, tools: Toolset, settings: Settings, *, source: str) -> str:

@@ -30,7 +30,7 @@ from countermand.tools.loading import import_named, load_tools
 
 NEEDS_WORKER = (
     "Still waiting. This needs a process that has the saga's tools: your application, "
-    "or 'countermand worker app:sagas'."
+    "or 'countermand worker app:sagas'. On the embedded servers, you can pass --graph app:agent instead."
 )
 
 By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]

@@ -92,6 +92,17 @@ async def test_a_revocation_without_a_worker_says_how_to_start_one(reader: Reade
     await reader.type(Command("countermand saga revoke --user ada --last --yes &", shown="…'countermand worker …"))
 
 
+@pytest.mark.parametrize("full", [True])
+@pytest.mark.parametrize("page", [ROOT / "docs/guides/revoke.md"], ids=name_of)
+async def test_on_the_embedded_servers_a_revocation_with_a_graph_needs_no_worker(page: Path, reader: Reader) -> None:
+    save_the_files(reader, page)
+    await reader.type(Command("python triage.py", shown="committed {1: 'Duplicate', 2: 'Slow search'}"))
+
+    await reader.type(Command("countermand saga revoke --user ada --yes --graph app:agent", shown="…\n1 saga undone."))
+
+    await reader.type(Command("python tracker.py", shown="{1: 'Checkout fails', 2: 'Slow search'}"))
+
+
 @pytest.mark.parametrize("page", [TUTORIAL], ids=name_of)
 async def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(page: Path, reader: Reader) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""

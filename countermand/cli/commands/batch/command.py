@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-import shlex
 import sys
 import threading
 from collections import Counter
@@ -58,6 +57,7 @@ from countermand.cli.options.graphs import (
     SelectedGraph,
     TeamChoice,
     default_graph,
+    graph_option,
     load_selected_graph,
     parse_assignments,
 )
@@ -215,7 +215,7 @@ async def run(
         settings = BatchSettings(
             model=chosen,
             graph=selected.graph,
-            graph_option=_graph_option(graph, team),
+            graph_option=graph_option(graph, team),
             principal=owner,
             options=options_of(selected.settings),
         ).model_copy(update=given_settings)
@@ -240,13 +240,6 @@ async def run(
 def _counting_invalid_lines(code: int, batch: ParsedBatchFile) -> int:
     """Return the exit code of a batch's sagas, or that for invalid input if the file has bad lines and it is worse."""
     return worst([code, USAGE]) if batch.bad else code
-
-
-def _graph_option(graph: str | None, team: str | None) -> str:
-    """The option by which the user has named the agents, for the commands that are suggested."""
-    if graph:
-        return f"--graph {shlex.quote(graph)}"
-    return f"--team {shlex.quote(team)}" if team else ""
 
 
 @batch_commands.command
