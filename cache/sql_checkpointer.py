@@ -11,16 +11,20 @@ deltas, which omit the messages that a newer checkpoint also contains::
     turn 1    a delta of about 300 bytes, whose base is turn 2    read only to edit the second message
     turn 2    a delta whose base is turn 3
     turn 3    the whole state                                     the next turn reads this one row
+
+A worker can stall in the middle of a write, and finish it after another worker has taken its turn over. The database
+rejects that write by its ``FencingToken``.
 """
 
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from copy import copy
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -56,6 +60,7 @@ from typing_extensions import override
 
 from countermand.cache.deltas import apply_delta, encode_delta
 from countermand.cache.serializer import SafeCheckpointSerializer
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.storage.database import open_database, reading, truncate_journal, writing
 from countermand.saga.storage.envelope import Cipher, EnvelopeCodec, StorageLocation, UndecodableValue
 from countermand.saga.storage.schema import VersionedSchema
@@ -99,10 +104,31 @@ class _WriteRow(_CheckpointTables):
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, version=2)
+class _FenceRow(_CheckpointTables):
+    """The highest ``FencingToken`` that has been used."""
+
+    __tablename__ = "thread_fences"
+
+    thread: Mapped[str] = mapped_column(_Key, primary_key=True)
+    issuer: Mapped[str] = mapped_column(_Key, primary_key=True)
+    number: Mapped[int]
+
+
+CHECKPOINT_SCHEMA = VersionedSchema("checkpoints", _CheckpointTables.metadata, version=3)
 
 SEALED_CHECKPOINTS = (_CheckpointRow.body, _WriteRow.body)
 """The columns whose values are envelopes: compressed, and encrypted if there is a cipher."""
+
+
+class FencingToken(NamedTuple):
+    """A writer's right to a thread, which ends when a higher number of the same issuer is used.
+
+    See Kleppmann, *Designing Data-Intensive Applications*, chapter 8, "Fencing tokens".
+    """
+
+    thread: str
+    issuer: str
+    number: int
 
 
 class SerializedRow(NamedTuple):
@@ -212,12 +238,25 @@ class SqlCheckpointer(ThreadedCheckpointer):
             for table in (_CheckpointRow, _WriteRow)
             for replace in (False, True)
         }
+        self._raise_fence = _unless_higher(insert(_FenceRow.__table__))
+        self._token: FencingToken | None = None
         # SQLite allows one writer. Without this lock the others would poll, with pauses of up to 100 ms.
         self._one_writer = threading.Lock() if is_sqlite else nullcontext()
 
     def close(self) -> None:
         """Close the connections to the database."""
         self._engine.dispose()
+
+    def with_token(self, token: FencingToken) -> Self:
+        """Return a copy whose writes raise ``CountermandError`` once a higher token is used. It shares connections."""
+        fenced = copy(self)
+        fenced._token = token  # noqa: SLF001 - a copy of this object
+        return fenced
+
+    def fence_earlier_writers(self) -> None:
+        """Use the token now. Afterwards, each write with a lower one is either readable, or will never be stored."""
+        with self._writing():
+            return
 
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
@@ -355,7 +394,7 @@ class SqlCheckpointer(ThreadedCheckpointer):
         for first in range(0, len(threads), _DELETE_BATCH_SIZE):
             batch = threads[first : first + _DELETE_BATCH_SIZE]
             with self._writing() as connection:
-                for table in (_WriteRow, _CheckpointRow):
+                for table in (_WriteRow, _CheckpointRow, _FenceRow):
                     connection.execute(delete(table).where(table.thread.in_(batch)))
         if threads:
             truncate_journal(self._engine)
@@ -415,6 +454,9 @@ class SqlCheckpointer(ThreadedCheckpointer):
     def _writing(self) -> Generator[Connection]:
         # On PostgreSQL, an exclusive transaction would wait for all others that are exclusive, as the audit log's are.
         with self._one_writer, writing(self._engine, exclusive=False) as connection:
+            # This locks the fence's row until the commit, so no takeover can come between the check and the write.
+            if self._token is not None and not connection.execute(self._raise_fence, self._token._asdict()).first():
+                raise CountermandError(f"another run has taken over the thread {self._token.thread}")
             yield connection
 
 
@@ -476,6 +518,15 @@ def _on_conflict(insert: sqlite.Insert | postgresql.Insert, *, replace: bool) ->
         return insert.on_conflict_do_nothing()
     others = {column.name: insert.excluded[column.name] for column in insert.table.columns if not column.primary_key}
     return insert.on_conflict_do_update(index_elements=[*insert.table.primary_key], set_=others)
+
+
+def _unless_higher(insert: sqlite.Insert | postgresql.Insert) -> Insert:
+    """Make an INSERT store a fencing token and return a row, unless a higher token is stored."""
+    return insert.on_conflict_do_update(
+        index_elements=[*insert.table.primary_key],
+        set_={"number": insert.excluded.number},
+        where=insert.table.c.number <= insert.excluded.number,
+    ).returning(insert.table.c.number)
 
 
 def _matches(metadata: Mapping[str, object], wanted: Mapping[str, object]) -> bool:

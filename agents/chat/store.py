@@ -18,7 +18,7 @@ from temporalio import activity
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.values import ContextRef, SessionContext
-from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.model.types import JsonObject, Principal, StepContext
 from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
 from countermand.saga.storage.envelope import UndecodableValue
 
@@ -30,6 +30,9 @@ EXPIRED = "the conversation's state has expired, or was erased: start a new conv
 
 _NAMESPACE = "countermand_context"
 _CHANNEL = "context"
+
+_OWNER_NAMESPACE = "countermand_owner"
+"""Has an empty checkpoint whose id names the conversation's owner. Unlike encrypted metadata, an id can be queried."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +72,18 @@ class ConversationStore:
         await self._cache(context)
         return context.ref
 
+    async def record_owner(self, session: str, owner: Principal) -> None:
+        """Record who has begun a conversation, so that an erasure finds it after Temporal has deleted its workflow."""
+        checkpoint = empty_checkpoint()
+        checkpoint["id"] = _owner_id(owner)
+        thread: RunnableConfig = {"configurable": {"thread_id": session, "checkpoint_ns": _OWNER_NAMESPACE}}
+        await asyncio.to_thread(self.checkpointer.put, thread, checkpoint, {}, {})
+
+    async def sessions_of(self, owner: Principal) -> set[str]:
+        """Return the ids of the stored conversations that a user has begun."""
+        owned: RunnableConfig = {"configurable": {"checkpoint_ns": _OWNER_NAMESPACE, "checkpoint_id": _owner_id(owner)}}
+        return {saved.config.get("configurable", {})["thread_id"] async for saved in self.checkpointer.alist(owned)}
+
     def _load(self, ref: ContextRef) -> SessionContext | None:
         at: RunnableConfig = {"configurable": _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)}}
         try:
@@ -107,6 +122,10 @@ def _as_checkpoint(context: SessionContext) -> Checkpoint:
     # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
     checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
     return checkpoint
+
+
+def _owner_id(owner: Principal) -> str:
+    return f"{owner.tenant}/{owner.user}"
 
 
 def _thread_of(ref: ContextRef) -> dict[str, str]:

@@ -3,7 +3,7 @@
 No transaction spans these stores, so two rules make an erasure safe:
 
 - It first checks that all the user's work has ended. An open saga still needs its history in order to roll back.
-- It finds everything through the workflows that Temporal lists under the user's name, and deletes those last. So an
+- It deletes last what leads to other data, such as the workflows that Temporal lists under the user's name. So an
   erasure that was interrupted can simply be repeated.
 
 The audit log is append-only. It stores arguments and results as salted digests, so erasure deletes the salts.
@@ -21,6 +21,7 @@ from countermand.agents.batch.lines import BatchRef
 from countermand.agents.chat.attachments import Attachments
 from countermand.agents.chat.client import read_session
 from countermand.agents.chat.session_state import TurnState
+from countermand.agents.chat.store import ConversationStore
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.langgraph.transaction.run_recorder import RECORDING
 from countermand.cache.connection import RedisConnection, RedisUnavailable
@@ -102,6 +103,7 @@ async def forget(
     sagas |= await _ids_of_turns(client, sessions)
     ended = await _ended_runs(client, owner, sagas, batches)
 
+    sessions |= await _sessions_without_workflow(client, threads, owner)
     await _erase_from_redis(redis, tenant, sessions)
     # With the setting ``record_runs``, a saga's input and model responses are stored as one more thread.
     recordings = [RECORDING + saga for saga in sagas]
@@ -122,6 +124,13 @@ async def forget(
     had_workflow = sagas & {run.id for run in ended if run.workflow_type not in _NOT_SAGAS}
     erased = had_salt | recorded | had_workflow
     return ErasureReport(conversations=len(sessions), batches=len({run.id for run in batches}), sagas=len(erased))
+
+
+async def _sessions_without_workflow(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
+    """Return the user's closed conversations whose histories have expired, unless their ids are in use again."""
+    stored = await ConversationStore(threads).sessions_of(owner)
+    workflows = await bounded_gather(lambda session: describe_workflow(client, session), stored)
+    return stored - {workflow.id for workflow in workflows if workflow}
 
 
 async def _erase_from_redis(redis: RedisConnection, tenant: str, sessions: set[str]) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event, func, make_url, select
+from sqlalchemy import URL, Connection, Engine, create_engine, event, func, make_url, select, true
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -25,6 +25,12 @@ _WRITE = "countermand_write"
 """The execution option by which a write transaction tells ``_begin_sqlite`` what it is."""
 
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
+
+_STALLED_AFTER = "30s"
+"""How long PostgreSQL waits for a writer's next statement before it rolls the transaction back.
+
+Without this limit, a worker that is suspended or cut off keeps its locks until its TCP connection times out.
+"""
 
 
 def open_database(where: str | Path, schema: VersionedSchema, *, create: bool) -> Engine:
@@ -93,15 +99,21 @@ def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
     try:
         with _write_transaction(engine, exclusive=exclusive) as connection:
             yield connection
-    except OperationalError as error:
+    except DBAPIError as error:
+        if not isinstance(error, OperationalError) and not error.connection_invalidated:
+            raise
         raise AuditError(f"the database {_shown(engine.url)} is unavailable: {_first_line(error)}") from error
 
 
 @contextmanager
 def _write_transaction(engine: Engine, *, exclusive: bool) -> Generator[Connection]:
     with engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
-        if exclusive and engine.dialect.name == "postgresql":
-            connection.execute(select(func.pg_advisory_xact_lock(_WRITERS_LOCK)))
+        if engine.dialect.name == "postgresql":
+            is_local = true()
+            begin = select(func.set_config("idle_in_transaction_session_timeout", _STALLED_AFTER, is_local))
+            if exclusive:
+                begin = begin.add_columns(func.pg_advisory_xact_lock(_WRITERS_LOCK))
+            connection.execute(begin)
         yield connection
 
 

@@ -96,8 +96,8 @@ class CheckpointWriteBarrier(BaseCallbackHandler):
     - Before a write, the saga learns what no checkpoint shows: refusals, untrusted reads, and undeclared tools whose
       tasks would run again. A run whose calls all succeed, and that uses no such tool, has nothing to send.
     - A run that has failed or was abandoned writes nothing. Its graph may have treated the error as a tool result.
-      A run can learn late that it was abandoned, so it writes only under a lease. The next run waits until that
-      expires.
+      A run can learn late that it was abandoned, so it writes only under a lease. The next run fences it off, or
+      with a graph's own checkpointer, waits until that lease expires.
 
     Args:
         transaction: The run's transaction.

@@ -72,7 +72,7 @@ from countermand.agents.messages import from_json, provider_messages
 from countermand.agents.models.allowed_files import check_model_files
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serialization import well_formed
@@ -205,6 +205,11 @@ class _ServedGraphRun:
         self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
         self._activity_id = activity.info().activity_id
         self._thread = turn.session or self._saga.id
+        self._store = runner.checkpointer
+        if isinstance(self._store, SqlCheckpointer):
+            # A reset rewinds the numbers of a turn's runs, so they are only comparable within one run of its workflow.
+            issuer = activity.info().workflow_run_id or ""
+            self._store = self._store.with_token(FencingToken(self._thread, issuer, given.client))
         self._tenant = turn.principal.tenant
         self._served = ServedRunState(f"t{turn.turn}", waits_for_model=given.waits_for_model)
         self._transaction = self._begin()
@@ -224,7 +229,7 @@ class _ServedGraphRun:
 
         output = await self._run_graph(graph_input)
 
-        store = self._runner.checkpointer
+        store = self._store
         is_last_run = output.waits is None
         if is_last_run and self._turn.session is None and isinstance(store, SqlCheckpointer):
             # A batch line or a dry run has no next turn, so its thread can be erased. Only our checkpointer does that.
@@ -245,8 +250,12 @@ class _ServedGraphRun:
         if self._given.checkpoint is not None:
             return self._given.checkpoint
         # The previous run was lost, so it has not reported its checkpoint. It may even be writing one now.
-        await asyncio.sleep(TAKEOVER_DELAY)
-        return await asyncio.to_thread(last_checkpoint, self._runner.checkpointer, self._thread, self._given.name)
+        if isinstance(self._store, SqlCheckpointer):
+            await asyncio.to_thread(self._store.fence_earlier_writers)
+        else:
+            # LangGraph's interface has no conditional write, so a graph's own checkpointer can't be fenced.
+            await asyncio.sleep(TAKEOVER_DELAY)
+        return await asyncio.to_thread(last_checkpoint, self._store, self._thread, self._given.name)
 
     async def _graph_input(self, checkpointer: TurnCheckpointer) -> object:
         """Return the user's message, or the resume values for the graph's interrupts, or None to simply continue."""
@@ -299,7 +308,7 @@ class _ServedGraphRun:
         return checkpointer
 
     def _checkpointer_at(self, start: RunStartPoint) -> TurnCheckpointer:
-        store = self._runner.checkpointer
+        store = self._store
         # A run that repeats supersteps could stop at a breakpoint that a person has already let it pass.
         if not isinstance(store, SqlCheckpointer) or self._runner.has_breakpoints:
             return TurnCheckpointer(store, start, self._barrier)

@@ -287,6 +287,9 @@ class ContextActivities:
             options=request.options,
         )
 
+        if request.context is None and turn.principal.user:
+            await self.store.record_owner(request.session, turn.principal)
+
         text = await _text_of(message)
         conversation = await self._read(request.session, request.tenant, request.context)
         context = request.context

@@ -13,13 +13,20 @@ from pathlib import Path
 
 import pytest
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import CheckpointTuple
+from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from typing_extensions import override
 
+from countermand import CountermandError
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
-from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer, checkpoint_row, load_checkpoint
+from countermand.cache.sql_checkpointer import (
+    FencingToken,
+    SerializedRow,
+    SqlCheckpointer,
+    checkpoint_row,
+    load_checkpoint,
+)
 from countermand.cache.values import CachedCheckpoint
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.storage.envelope import UndecodableValue
@@ -176,3 +183,24 @@ def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) 
         assert [len([*saver.list(thread(name))]) for name in ("ada", "bob")] == [0, 6]
         on_disk = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
         assert {data_key in on_disk for data_key in data_keys} == {False}
+
+
+def assert_fences(database: str | Path) -> None:
+    with closing(SqlCheckpointer(database, CIPHER)) as saver:
+        stalled = saver.with_token(FencingToken("fenced", "turn 1", 1))
+        successor = saver.with_token(FencingToken("fenced", "turn 1", 2))
+        next_turn = saver.with_token(FencingToken("fenced", "turn 2", 1))
+        at = stalled.put(thread("fenced"), empty_checkpoint(), {}, {})
+
+        successor.fence_earlier_writers()
+        with pytest.raises(CountermandError, match="another run has taken over"):
+            stalled.put_writes(at, [("hotel", "Ritz")], "choose")
+        successor.put_writes(at, [("hotel", "Plaza")], "choose")
+        next_turn.put_writes(at, [("nights", 2)], "extend")
+
+        (saved,) = saver.list(thread("fenced"))
+        assert saved.pending_writes == [("choose", "hotel", "Plaza"), ("extend", "nights", 2)]
+
+
+def test_a_writer_that_was_replaced_stores_nothing(tmp_path: Path) -> None:
+    assert_fences(tmp_path / "threads.db")

@@ -27,7 +27,7 @@ from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.serializer import SafeCheckpointSerializer
 from countermand.cache.session_feed import SessionFeed
-from countermand.cache.sql_checkpointer import SqlCheckpointer
+from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
 from countermand.cache.values import CachedCheckpoint, SessionFacts
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
@@ -51,6 +51,7 @@ TENANTS = ("acme", "globex")
 HARMLESS = {
     ("saga_claims", "claimed"): "decides only whether a lost claim is written again",
     ("thread_checkpoints", "written"): "decides only when a thread expires",
+    **{("thread_fences", name): "decides only which worker may write" for name in ("thread", "issuer", "number")},
 }
 TESTED_ELSEWHERE = {"payload_key_rotations", "web_sign_ins"}
 
@@ -144,6 +145,7 @@ async def test_every_column_of_the_checkpoints(tmp_path: Path) -> None:
         for name in TENANTS:
             thread: RunnableConfig = {"configurable": {"thread_id": name, "checkpoint_ns": name}}
             saver.put_writes(saver.put(thread, empty_checkpoint(), {}, {}), [("city", name)], f"task-{name}", name)
+            saver.with_token(FencingToken(name, "turn", 1)).fence_earlier_writers()
 
     async def is_noticed() -> bool:
         try:

@@ -7,7 +7,7 @@ import secrets
 import sqlite3
 import threading
 import uuid
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -28,6 +28,8 @@ from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 from typing_extensions import override
 
@@ -37,9 +39,11 @@ from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.transaction.run_recorder import read_runs
 from countermand.cache.connection import RedisConnection
+from countermand.cache.sql_checkpointer import SerializedRow, SqlCheckpointer
 from countermand.runtime.databases import open_checkpoints, salts_location
 from countermand.runtime.erasure import forget
 from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.runs import describe_workflow
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing import until
@@ -114,6 +118,39 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
                         await forget(await worker.client(), redis, salts, store, user=session)
                         assert not read_runs(store, turns[-1]).model_calls
                         assert (await redis.redis.keys(f"*{session}*"), [*store.list(_thread(session))]) == ([], [])
+
+
+@pytest.mark.real_temporal
+async def test_a_conversation_is_erased_after_temporal_has_deleted_it(
+    sagas: Countermand, desk: Desk, valkey: RedisServer
+) -> None:
+    client = await sagas.client()
+    served = sagas.serve(desk.agent(), name="talker")
+    user = uuid.uuid4().hex
+    expired, reused = f"{user}-expired", f"{user}-reused"
+
+    async def is_deleted(session: str) -> bool:
+        listed = await client.count_workflows(f"WorkflowId = '{session}'")
+        return not listed.count and await describe_workflow(client, session) is None
+
+    for session in (expired, reused):
+        await sagas.chat(served, session=session, principal=Principal(user=user)).asay("hello")
+        await settled_context(client, session)
+        execution = WorkflowExecution(workflow_id=session)
+        deletion = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
+        await client.workflow_service.delete_workflow_execution(deletion)
+        await until(partial(is_deleted, session))
+    await sagas.chat(served, session=reused, principal=Principal(user="bob")).asay("hello")
+    await settled_context(client, reused)
+
+    async with RedisConnection(valkey.url, PATIENT) as redis:
+        with (
+            closing(SaltStore(salts_location(sagas.settings))) as salts,
+            closing(open_checkpoints(sagas.settings)) as store,
+        ):
+            await forget(client, redis, salts, store, user=user)
+
+            assert [session for session in (expired, reused) if [*store.list(_thread(session))]] == [reused]
 
 
 def _thread(session: str) -> Any:
@@ -374,6 +411,56 @@ async def test_a_run_that_was_given_up_has_stopped_writing_when_the_next_one_rea
     assert len(steps) == len(set(steps))
 
 
+def extend(messages: list[Any], writes: Any) -> list[Any]:
+    return [*messages, *(message for write in writes for message in write)]
+
+
+async def test_a_write_that_stalls_until_its_run_is_replaced_is_not_stored(
+    sagas: Countermand, desk: Desk, tmp_path: Path
+) -> None:
+    gate = Gate()
+    has_late_write_ended = threading.Event()
+
+    class StallingCheckpointer(SqlCheckpointer):
+        @override
+        def store(self, rows: Sequence[SerializedRow]) -> None:
+            is_late = any(b"No hotel." in row.plain for row in rows) and gate.is_first()
+            try:
+                super().store(rows)
+            finally:
+                if is_late:
+                    has_late_write_ended.set()
+
+    class State(TypedDict):
+        # This channel is rebuilt from the stored writes, so the next turn would read the late one.
+        messages: Annotated[list[Any], DeltaChannel(extend)]
+
+    def decide(state: State) -> State:
+        if len(state["messages"]) > 1:
+            return {"messages": [AIMessage(f"I said: {state['messages'][1].text}", id="recalled")]}
+        desk.book("flight")
+        if not gate.reached.is_set():
+            return {"messages": [AIMessage("No hotel.", id="late")]}
+        gate.is_first()
+        has_late_write_ended.wait()
+        desk.book("hotel")
+        return {"messages": [AIMessage("A hotel too.", id="current")]}
+
+    def delay_commit(_state: State) -> None:
+        has_late_write_ended.wait()
+
+    with closing(StallingCheckpointer(tmp_path / "threads.db", None)) as store:
+        builder: Any = StateGraph(State)
+        graph = builder.add_sequence([decide, delay_commit]).add_edge(START, "decide").compile(store)
+        chat = sagas.chat(sagas.serve(graph, name="stalling"))
+        saying = asyncio.create_task(chat.asay("go"))
+        await asyncio.to_thread(gate.reached.wait)
+        await give_up(await sagas.client(), f"{chat.session}/t1")
+
+        assert ((await saying).ending, desk.made) == ("committed", ["flight", "hotel"])
+        assert (await chat.asay("What did you say?")).text == "I said: A hotel too."
+
+
 def calling_together(*calls: str, tools: list[Any]) -> Any:
     """An agent whose one task makes all calls of a message, as a hand-written graph's ``ToolNode`` does."""
 
@@ -530,9 +617,6 @@ async def test_a_conversation_stores_each_message_once_in_its_thread_and_once_in
 async def test_a_graph_keeps_its_messages_in_any_channel(sagas: Countermand, channel: str) -> None:
     # The oldest supported LangGraph has no such module.
     transcripts = pytest.importorskip("langgraph.channels.transcript")
-
-    def extend(messages: list[Any], writes: Any) -> list[Any]:
-        return [*messages, *(message for write in writes for message in write)]
 
     class State(TypedDict):
         messages: Annotated[
