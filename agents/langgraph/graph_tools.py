@@ -32,20 +32,20 @@ HANDOFF_DESTINATION = "__handoff_destination"
 def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:
     """The ``ToolNode``s of a graph, and of the subgraphs that LangGraph has found in its nodes."""
     for node in graph.nodes.values():
-        if isinstance(runnable := _unwrapped(node.bound), ToolNode):
+        if isinstance(runnable := unwrapped(node.bound), ToolNode):
             yield runnable
         for subgraph in cast("list[object]", [node.bound] if isinstance(node.bound, Pregel) else node.subgraphs):
             if isinstance(subgraph, Pregel):
                 yield from tool_nodes_in(cast("AnyGraph", subgraph))
 
 
-def _unwrapped(runnable: object) -> object:
+def unwrapped(runnable: object) -> object:
     """The runnable within ``with_fallbacks``, ``with_retry`` and ``with_config``."""
     match runnable:
         case RunnableWithFallbacks():
-            return _unwrapped(cast("Any", runnable).runnable)
+            return unwrapped(cast("Any", runnable).runnable)
         case RunnableBindingBase():
-            return _unwrapped(cast("Any", runnable).bound)
+            return unwrapped(cast("Any", runnable).bound)
         case _:
             return runnable
 
@@ -88,7 +88,7 @@ class GraphTools:
         """Take the tools of a graph that begins to run."""
         own: dict[str, BaseTool] = {}
         for node in graph.nodes.values():
-            if isinstance(runnable := _unwrapped(node.bound), ToolNode):
+            if isinstance(runnable := unwrapped(node.bound), ToolNode):
                 own.update(runnable.tools_by_name)
         self._own = own
         self._tool_nodes.update({name: node for node in tool_nodes_in(graph) for name in node.tools_by_name})

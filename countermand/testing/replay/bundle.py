@@ -1,13 +1,14 @@
 """A bundle: the record of a graph's run in one readable file, with its input, its model's responses and its steps."""
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal, Self, cast
 
 from langchain_core.messages import ToolMessage
 from pydantic import JsonValue
+from temporalio.api.common.v1 import Payloads
 from temporalio.client import Client
+from temporalio.converter import DataConverter
 
 from countermand._files import reading_file
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
@@ -17,8 +18,8 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     RecordedToolCall,
     for_recording,
 )
-from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
-from countermand.saga.model.activity_inputs import PriceInput
+from countermand.saga.history.steps import RecordedStep, decode, failure_message, scheduled_event_id
+from countermand.saga.model.activity_inputs import REFUSED, OwnershipCheckInput, PriceInput, StepInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import without_keys
@@ -57,10 +58,9 @@ class BundledStep(FrozenModel):
     undo: Undo
     result: JsonObject | None = None
     message: str = ""
-    price: Money | None = None
 
     @classmethod
-    def of(cls, step: RecordedStep, price: Money | None) -> Self:
+    def of(cls, step: RecordedStep) -> Self:
         """Convert a recorded step, dropping its keys and times and masking its secrets."""
         result = step.result
         if result is not None:
@@ -68,7 +68,36 @@ class BundledStep(FrozenModel):
             result = {name: value for name, value in result.items() if name != EXACT_VALUE}
         masked = cast("JsonObject", for_recording({"args": step.args, "result": result, "message": step.message}))
         undo = _UNDOS.get(step.compensation, "failed")
-        return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, "price": price, **masked})
+        return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, **masked})
+
+
+LOOKUP_INPUTS = {"price": PriceInput, "owns": OwnershipCheckInput, "read": StepInput}
+"""The input of each kind of lookup. The type of a lookup's activity is ``<tool>.<kind>``."""
+
+
+class BundledLookup(FrozenModel):
+    """What a saga has asked a tool before a call. The answer may have stopped the call, which then has no step.
+
+    Attributes:
+        kind: The call's price, whether the user owns its ids, or the object that it updates, which is not recorded.
+        args: The call's arguments; for ``owns``, its ids.
+        price: The answer of ``price``.
+        foreign_id: The answer of ``owns``: an id that is not the user's, or empty.
+        refusal: Why the lookup was refused, as for an object that does not exist.
+    """
+
+    tool: str
+    kind: Literal["price", "owns", "read"]
+    args: JsonValue
+    price: Money | None = None
+    foreign_id: str = ""
+    refusal: str | None = None
+
+    @classmethod
+    def of(cls, tool: str, kind: str, given: PriceInput | OwnershipCheckInput | StepInput) -> Self:
+        """Describe a lookup by its activity's input, without an answer."""
+        args = given.claimed if isinstance(given, OwnershipCheckInput) else given.args
+        return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(args)})
 
 
 class ReplayBundle(FrozenModel):
@@ -91,6 +120,7 @@ class ReplayBundle(FrozenModel):
     served: bool = False
     principal: Principal = ANONYMOUS
     steps: tuple[BundledStep, ...]
+    lookups: tuple[BundledLookup, ...] = ()
     runs: RecordedRuns
 
     @property
@@ -101,6 +131,7 @@ class ReplayBundle(FrozenModel):
         """
         names = set(self.runs.part_of_graph)
         names.update(step.tool for step in self.steps)
+        names.update(lookup.tool for lookup in self.lookups if lookup.refusal is not None)
         names.update(call.tool for call in self.runs.tool_calls)
         return names
 
@@ -132,8 +163,7 @@ def _without_keys(value: JsonValue) -> JsonValue:
 async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: str = "") -> ReplayBundle:
     """The bundle of a saga, from its history and its recorded runs. A later revocation is not part of it."""
     saga = await read_saga(client, saga_id)
-    prices = await _prices(client, saga_id)
-    steps = [BundledStep.of(step, prices.get((step.tool, json.dumps(step.args)))) for step in saga.steps]
+    steps = [BundledStep.of(step) for step in saga.steps]
 
     state = saga.as_report().state
     cause = saga.cause
@@ -159,27 +189,44 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
         served=workflow.workflow_type == GraphTurn.__name__,
         principal=saga.steps[0].call.principal if saga.steps else ANONYMOUS,
         steps=tuple(steps),
+        lookups=tuple(await _lookups(client, saga_id)),
         runs=runs,
     )
 
 
-async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
-    """Read from a saga's history the prices that it has asked for, by tool and arguments. Its steps have no prices."""
-    calls_by_event_id: dict[int, tuple[str, str]] = {}
-    prices: dict[tuple[str, str], Money] = {}
+async def _lookups(client: Client, saga_id: str) -> list[BundledLookup]:
+    """Read a saga's lookups from its history, without those that an outage has left unanswered."""
+    converter = client.data_converter
+    by_event_id: dict[int, BundledLookup] = {}
+    answered: list[BundledLookup] = []
     async for event in client.get_workflow_handle(saga_id).fetch_history_events():
         # In an event of another type, these attributes are empty.
         scheduled = event.activity_task_scheduled_event_attributes
-        completed = event.activity_task_completed_event_attributes
+        result = event.activity_task_completed_event_attributes.result
+        failure = event.activity_task_failed_event_attributes.failure
+
         tool, _, kind = scheduled.activity_type.name.rpartition(".")
-        if kind == "price":
-            price_input = await decode(client.data_converter, scheduled.input, PriceInput)
-            calls_by_event_id[event.event_id] = (tool, json.dumps(price_input.args))
-        elif completed.result.payloads:
-            call = calls_by_event_id.get(scheduled_event_id(event))
-            if call:
-                prices[call] = await decode(client.data_converter, completed.result, Money)
-    return prices
+        if tool and kind in LOOKUP_INPUTS:
+            given = await decode(converter, scheduled.input, LOOKUP_INPUTS[kind])
+            by_event_id[event.event_id] = BundledLookup.of(tool, kind, given)
+
+        lookup = by_event_id.get(scheduled_event_id(event))
+        if lookup and failure.application_failure_info.type == REFUSED:
+            refusal = await failure_message(converter, failure)
+            answered.append(lookup.model_copy(update={"refusal": for_recording(refusal)}))
+        elif lookup and result.payloads:
+            answered.append(await _with_answer(lookup, converter, result))
+    return answered
+
+
+async def _with_answer(lookup: BundledLookup, converter: DataConverter, result: Payloads) -> BundledLookup:
+    match lookup.kind:
+        case "price":
+            return lookup.model_copy(update={"price": await decode(converter, result, Money)})
+        case "owns":
+            return lookup.model_copy(update={"foreign_id": for_recording(await decode(converter, result, str))})
+        case "read":
+            return lookup
 
 
 def load_bundle(path: Path) -> ReplayBundle:
@@ -212,6 +259,9 @@ def _problems(bundle: ReplayBundle) -> Iterator[str]:
         why = violation(step.args) or violation(step.result)
         if why:
             yield f"steps.{index}: {why}"
+    for index, lookup in enumerate(bundle.lookups):
+        if lookup.kind == "price" and lookup.price is None and lookup.refusal is None:
+            yield f"lookups.{index}: neither a price nor a refusal"
     for index, model_call in enumerate(bundle.runs.model_calls):
         if not _has_valid_response(model_call):
             yield f"runs.model_calls.{index}: neither an answer of a model nor an error"

@@ -16,7 +16,7 @@ from difflib import unified_diff
 from fnmatch import fnmatchcase
 from functools import wraps
 from itertools import combinations
-from typing import Any, NoReturn, cast
+from typing import Any, NoReturn, TypeVar, cast
 from uuid import UUID
 
 from langchain_core.messages import ToolMessage
@@ -28,7 +28,7 @@ from pydantic import JsonValue
 from typing_extensions import override
 
 from countermand.agents.langgraph.calls.tool_runner import running_tool
-from countermand.agents.langgraph.graph_tools import tool_nodes_in
+from countermand.agents.langgraph.graph_tools import tool_nodes_in, unwrapped
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.transaction.run_recorder import (
@@ -42,9 +42,11 @@ from countermand.saga.model.serialization import load
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.generated_values import GeneratedValueMap
 from countermand.testing.recorded_responses import CallNotRecorded, error_of, replacing
-from countermand.testing.replay.bundle import BundledStep, ReplayBundle
+from countermand.testing.replay.bundle import BundledLookup, BundledStep, ReplayBundle
 from countermand.tools.adapters.result_serialization import AnyResultSerializer, UntypedResult, as_plain
 from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation
+
+T = TypeVar("T")
 
 _IS_STUBBED = "countermand_stand_in"
 """Marks a tool's metadata while the tool is stubbed. Callbacks get the metadata, but not the tool."""
@@ -92,6 +94,7 @@ class ToolResultPlayer(RunRecorder):
         self.unreachable = ""
         self._bundle = bundle
         self._unused = [*bundle.runs.tool_calls]
+        self._unused_lookups = [*bundle.lookups]
         self._positions_of_writes: set[TaskPosition] = set()
         # The model's id for each call that a stub handles, by LangChain's id of the tool's run.
         self._call_ids: dict[UUID | None, str | None] = {}
@@ -121,6 +124,19 @@ class ToolResultPlayer(RunRecorder):
         if step is None:
             self._fail(tool, for_recording(args))
         return step
+
+    def take_lookup(self, asked: BundledLookup) -> BundledLookup:
+        """Consume the next recorded answer to a lookup. Raises ``CallNotRecorded`` for a price that is not recorded."""
+
+        def matches(recorded: BundledLookup) -> bool:
+            is_same_kind = (recorded.tool, recorded.kind) == (asked.tool, asked.kind)
+            return is_same_kind and self.replacements.is_same(recorded.args, asked.args)
+
+        recorded = self._take_next(matches, self._unused_lookups, self._bundle.lookups)
+        if recorded is None and asked.kind == "price":
+            self._fail(asked.tool, asked.args)
+        # Any other lookup passes. If its call is new, that call then fails, with a better message.
+        return recorded or asked
 
     # Declared tools.
 
@@ -259,16 +275,20 @@ class ToolResultPlayer(RunRecorder):
     # The recorded calls.
 
     def _take(self, tool: str, args: JsonValue) -> RecordedToolCall | None:
-        """Consume and return the next matching recorded call. If all are used, as in a retry, return the last match."""
+        """Consume and return the next matching recorded call."""
 
         def matches(call: RecordedToolCall) -> bool:
             return call.tool == tool and self.replacements.is_same(call.args, args)
 
+        return self._take_next(matches, self._unused, self._bundle.runs.tool_calls)
+
+    def _take_next(self, matches: Callable[[T], bool], unused: list[T], recorded: Sequence[T]) -> T | None:
+        """Remove the first match from ``unused``. If all are used, as in a retry, return the last recorded one."""
         with self._lock:
-            for index, call in enumerate(self._unused):
-                if matches(call):
-                    return self._unused.pop(index)
-        return next(filter(matches, reversed(self._bundle.runs.tool_calls)), None)
+            for index, item in enumerate(unused):
+                if matches(item):
+                    return unused.pop(index)
+        return next(filter(matches, reversed(recorded)), None)
 
     def _fail(self, tool: str, args: JsonValue) -> NoReturn:
         """Raise ``CallNotRecorded``. The first such call is kept in ``missing``, since the graph may catch errors."""
@@ -291,7 +311,7 @@ class ToolResultPlayer(RunRecorder):
 def _variables_around(graph: AnyGraph) -> Iterator[object]:
     """Yield the tools and graphs in the modules that define a graph's nodes and tools, whose code may call them."""
     tools = [getattr(tool, "wrapped", tool) for node in tool_nodes_in(graph) for tool in node.tools_by_name.values()]
-    runnables = [*tools, *(node.bound for node in graph.nodes.values())]
+    runnables = [*tools, *(unwrapped(node.bound) for node in graph.nodes.values())]
     functions = [getattr(runnable, name, None) for runnable in runnables for name in ("func", "afunc", "coroutine")]
     for function in filter(None, functions):
         variables: dict[str, Any] = getattr(inspect.unwrap(function), "__globals__", {})

@@ -20,7 +20,6 @@ from countermand.application.client import Countermand
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
-    PriceInput,
     ProbeOutput,
     StepInput,
     StepOutput,
@@ -30,6 +29,7 @@ from countermand.saga.model.activity_inputs import (
 from countermand.saga.model.types import CallOutcome, ObjectSnapshot, ProbeAnswer
 from countermand.testing.harness import ToolInterceptor, failure, input_of
 from countermand.testing.recorded_responses import CallNotRecorded
+from countermand.testing.replay.bundle import LOOKUP_INPUTS, BundledLookup
 from countermand.testing.replay.player import ToolResultPlayer
 
 _AS_RECORDED = "as in the recorded run"
@@ -64,7 +64,7 @@ class RecordedProviders(ToolInterceptor):
                 return self._recorded_undo(undo)
         else:
             tool, _, kind = info.activity_type.rpartition(".")
-            if kind in {"probe", "read", "price", "owns"} and not self._player.real.includes(tool):
+            if kind in {"probe", *LOOKUP_INPUTS} and not self._player.real.includes(tool):
                 return self._recorded_lookup(tool, kind, given)
         return await super().around(given, inner)
 
@@ -72,11 +72,11 @@ class RecordedProviders(ToolInterceptor):
         """Stub one of a tool's read-only activities."""
         if kind == "probe":
             return self._recorded_probe(tool, input_of(given, StepInput))
-        if kind == "price":
-            return self._player.step_of(tool, input_of(given, PriceInput).args).price
-        # ``read`` returns the object that a call is about to change, and ``owns`` the first id in the arguments that is
-        # not the user's. A bundle has recorded neither, so we return an empty object, and no id.
-        return ObjectSnapshot() if kind == "read" else ""
+        recorded = self._player.take_lookup(BundledLookup.of(tool, kind, input_of(given, LOOKUP_INPUTS[kind])))
+        if recorded.refusal is not None:
+            raise failure(recorded.refusal, REFUSED)
+        # Only the tool's own undo would use the object that ``read`` returns, and that undo is stubbed too.
+        return {"price": recorded.price, "owns": recorded.foreign_id, "read": ObjectSnapshot()}[kind]
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         """Run or stub the activity of a step's call."""

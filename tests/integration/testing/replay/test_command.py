@@ -15,6 +15,7 @@ from tests.integration.testing.replay.agency import Agency, two_agents
 from tests.integration.testing.replay.recording import recorded
 
 RUNS: dict[str, Any] = {"inputs": [{"state": {"messages": ["A trip"]}}]}
+PRICE: dict[str, object] = {"tool": "book", "kind": "price", "args": {}}
 STEP = {"tool": "book", "args": {"item": "flight"}, "outcome": "done", "undo": "none"}
 MODEL_CALL: dict[str, Any] = {"node": "model", "after": []}
 
@@ -37,7 +38,8 @@ MALFORMED = {
     "no inputs": (bundle_with(runs={}), "first input is missing"),
     "huge result": (bundle_with(steps=[STEP | {"result": {"id": 10**400}}]), "steps.0: "),
     "infinite argument": (bundle_with(steps=[STEP | {"args": {"n": float("inf")}}]), "steps.0"),
-    "huge price": (bundle_with(steps=[STEP | {"price": {"amount": 10**30, "currency": "eur"}}]), "steps.0.price"),
+    "huge price": (bundle_with(lookups=[PRICE | {"price": {"amount": 10**30, "currency": "eur"}}]), "lookups.0.price"),
+    "no price": (bundle_with(lookups=[PRICE]), "lookups.0: neither a price"),
     "huge usage": (
         answering({"usage_metadata": {"input_tokens": 10**30, "output_tokens": 1, "total_tokens": 1}}),
         "runs.model_calls.0",

@@ -1,0 +1,78 @@
+"""A call that is stopped before its tool's code runs has no step, and a replay stops it in the same way."""
+
+from typing import Any
+
+import pytest
+from langchain_core.runnables import RunnableLambda
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.prebuilt import ToolNode
+
+from countermand import Cost, Countermand, Limit, Limits, Money, Policy, Principal, ToolRefused, Trust, restorable
+from countermand.testing.replay.run import replay_bundle
+from tests.integration.testing.replay.recording import recorded
+from tests.support.own_graphs import asks, chain
+
+
+def known_price(room_id: str) -> Money:
+    if room_id != "single":
+        raise ToolRefused("no such room")
+    return Money(amount=1, currency="eur")
+
+
+def high_price() -> Money:
+    return Money(amount=60, currency="eur")
+
+
+def is_own(room_id: str) -> bool:
+    return room_id == "single"
+
+
+@pytest.mark.parametrize(
+    ("second", "options"),
+    [
+        pytest.param("attic", {"cost": "free"}, id="its object does not exist"),
+        pytest.param("suite", {"cost": Cost(known_price)}, id="it has no price"),
+        pytest.param("suite", {"cost": Cost(high_price)}, id="it exceeds a limit"),
+        pytest.param("suite", {"cost": "free", "trust": Trust(owns={"room": is_own})}, id="its id is another's"),
+    ],
+)
+async def test_a_call_that_was_stopped_before_its_step_is_replayed(
+    sagas: Countermand, second: str, options: dict[str, Any]
+) -> None:
+    rooms = {"single": "free", "suite": "free"}
+    requests: list[str] = []
+
+    def read(room_id: str) -> str | None:
+        requests.append("read")
+        return rooms.get(room_id)
+
+    def write(room_id: str, value: str) -> None:
+        requests.append(value)
+        rooms[room_id] = value
+
+    @restorable(read=read, write=write, **options)
+    def book(room_id: str) -> None:
+        """Book a room."""
+        write(room_id, "booked")
+
+    def asking_for(room_id: str) -> object:
+        def ask(_state: object) -> object:
+            return {"messages": [asks("book", room_id=room_id)]}
+
+        return ask
+
+    # LangGraph's tutorial for customer support gives its tool nodes a fallback.
+    tool_node: Any = ToolNode([book])
+    tools = tool_node.with_fallbacks([RunnableLambda[Any, Any](lambda _: {})])
+    graph = sagas.wrap(
+        chain(asking_for("single"), tools, asking_for(second), tools, checkpointer=InMemorySaver()),
+        policy=Policy(limits=Limits(saga=Limit(money=Money(amount=100, currency="eur")))),
+        principal=lambda _: Principal(user="ada"),
+    )
+    path = await recorded(sagas, graph, "Two rooms")
+    assert [request for request in requests if request != "read"] == ["booked", "free"]
+    requests.clear()
+
+    replay_bundle(graph, path, ending="compensated")
+
+    assert requests == []
