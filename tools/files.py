@@ -32,7 +32,7 @@ from pydantic import AfterValidator, BaseModel, ValidationError, create_model
 
 from countermand._files import make_private_folder
 from countermand.saga.model.changed_values import ChangedValue, UndoPreview
-from countermand.saga.model.conflicts import Conflict, FieldDifference
+from countermand.saga.model.conflicts import NOT_KNOWN, Conflict, FieldDifference
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.types import StepContext, UndoResult
@@ -424,11 +424,11 @@ async def _preview(call: StepContext) -> UndoPreview:
 
 
 def _difference(record: _FileChangeRecord, path: Path, current: Mapping[Path, str]) -> FieldDifference:
-    """The three states of a file, for a person to read. None means that there is no file, or no known state."""
+    """The three states of a file, for a person to read. None means that there is no file."""
     return FieldDifference(
         name=str(path),
         old=record.before[path] or None,
-        ours=record.after.get(path) or None,
+        ours=record.after.get(path, NOT_KNOWN) or None,
         current=current[path] or None,
     )
 

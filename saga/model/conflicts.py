@@ -10,6 +10,9 @@ from pydantic import JsonValue
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.types import FrozenModel, JsonObject
 
+NOT_KNOWN = "<not known>"
+"""Stands for a value that was never read, which is not the same as null."""
+
 _LONGEST_VALUE = 200
 _MOST_SHOWN = 10
 
@@ -20,7 +23,7 @@ class FieldDifference(FrozenModel):
     Attributes:
         name: Its name; empty for an object as a whole.
         old: Its value before the call.
-        ours: The value that the call gave it; None if that is not known.
+        ours: The value that the call gave it; ``"<not known>"`` if that could not be read.
         current: The value that the undo has found.
     """
 

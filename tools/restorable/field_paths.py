@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.saga.model.conflicts import FieldDifference
+from countermand.saga.model.conflicts import NOT_KNOWN, FieldDifference
 from countermand.saga.model.types import JsonObject
 from countermand.tools.restorable.objects import ABSENT, is_number, is_same, value_of
 
@@ -53,9 +53,8 @@ class FieldChange(NamedTuple):
 
     def compared_with(self, fields: JsonObject | None) -> FieldDifference:
         """The change, with the value that an object has now."""
-        return FieldDifference(
-            name=".".join(self.path), old=self.old, ours=self.ours, current=value_at(fields, self.path)
-        )
+        ours = self.ours if self.is_known else NOT_KNOWN
+        return FieldDifference(name=".".join(self.path), old=self.old, ours=ours, current=value_at(fields, self.path))
 
 
 def changes_between(old: JsonValue, new: JsonValue, path: FieldPath = ()) -> Iterator[FieldChange]:

@@ -21,7 +21,7 @@ from pydantic import BaseModel, JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from countermand.saga.model.changed_values import short_digest, value_digest
-from countermand.saga.model.conflicts import Conflict, FieldDifference, for_display
+from countermand.saga.model.conflicts import NOT_KNOWN, Conflict, FieldDifference, for_display
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.tool_spec import ToolSpec
@@ -159,8 +159,9 @@ class ObjectReader:
         ``ours`` has the fields that the call has left, or is None if they are not known.
         """
         changed = differing_fields(ours, current)
+        shown = dict.fromkeys(changed, NOT_KNOWN) if ours is None else ours
         conflict = Conflict.of(
-            [FieldDifference(name=name, ours=(ours or {}).get(name), current=current.get(name)) for name in changed]
+            [FieldDifference(name=name, ours=shown.get(name), current=current.get(name)) for name in changed]
         )
         if not changed or is_overwrite_chosen(call, conflict):
             return
@@ -169,12 +170,12 @@ class ObjectReader:
             why = self.changed_by_others(conflict, self.arguments)
         raise UndoConflict(f"it was not deleted, because {why}", conflict)
 
-    def changed_by_others(self, conflict: Conflict, given: Collection[str], *, is_certain: bool = True) -> str:
+    def changed_by_others(self, conflict: Conflict, given: Collection[str]) -> str:
         """The message for a conflict. ``given`` names the fields that the call was asked to set."""
         fields = {difference.name.partition(".")[0] for difference in conflict.differences}
         if self._access.fields is None and fields.isdisjoint({*given, WHOLE}):
             return for_developer(f"{conflict.names} has changed since the call", LEAVE_OUT)
-        return f"somebody else {'has' if is_certain else 'may have'} changed {conflict.names}"
+        return f"somebody else has changed {conflict.names}"
 
     async def read_until(
         self, values: Mapping[str, object], is_visible: Callable[[ObjectReadResult], bool]

@@ -57,6 +57,7 @@ from countermand.tools.restorable.objects import (
 from countermand.tools.results import ResultSerializer
 
 _NULL_OR_ABSENT = "write must clear a field for None; if null and absent mean the same, let read drop null fields"
+_DECLARE_SETS = "declare sets=, with the values that the call sets as read shows them"
 
 
 def with_restore(tool: ToolSpec, access: ObjectAccessors, results: ResultSerializer) -> ToolSpec:
@@ -398,17 +399,21 @@ class _UpdateRestorer:
         not_restored = [each for each in change.fields if not each.is_restored_in(current)]
         still_ours = [each for each in not_restored if each.is_intact_in(current)]
         of_others = [each for each in not_restored if not each.is_intact_in(current)]
+        if call.snapshot is not None and not call.snapshot.has_after:
+            # Without a snapshot after the call, a value that its provider has normalized looks like a person's.
+            of_others = [each._replace(ours=None, is_known=False) for each in of_others]
         conflict = Conflict.of([each.compared_with(current) for each in of_others])
         may_overwrite = is_overwrite_chosen(call, conflict)
 
         await self._restore(values, change, not_restored if may_overwrite else still_ours, current)
 
-        if of_others and not may_overwrite:
+        if not of_others or may_overwrite:
+            return
+        if all(each.is_known for each in of_others):
             intended = await self._intended(call, args, current)
-            # Without a snapshot after the call, a value that its provider has normalized looks like a person's.
-            was_read = call.snapshot is not None and call.snapshot.has_after
-            is_certain = was_read and all(each.is_known for each in of_others)
-            raise UndoConflict(self._reader.changed_by_others(conflict, intended, is_certain=is_certain), conflict)
+            raise UndoConflict(self._reader.changed_by_others(conflict, intended), conflict)
+        message = f"somebody else may have changed {conflict.names}"
+        raise UndoConflict(message if self._sets else for_developer(message, _DECLARE_SETS), conflict)
 
     async def _restore(
         self, values: Mapping[str, object], change: "_ObjectChange", fields: Sequence[FieldChange], current: JsonObject

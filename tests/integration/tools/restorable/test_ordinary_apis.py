@@ -241,3 +241,20 @@ def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
 
     with pytest.raises(CheckFailed, match=flaw):
         check(own, run, state=lambda: stored, faults=[InjectedFault.OTHER_CUSTOMERS])
+
+
+@pytest.mark.parametrize("field", ["title", "name"])
+def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Countermand, field: str) -> None:
+    stored = {field: "first"}
+
+    def rename(title: str) -> None:
+        stored[field] = title.upper()
+        raise ValueError("the response is malformed")
+
+    with pytest.raises((ValueError, SagaRolledBack)), sagas.transaction() as saga:
+        updating(stored, rename)("ours")
+
+    (residual,) = sagas.report(saga.id).residuals
+    assert residual.conflict is not None
+    assert [(each.ours, each.current) for each in residual.conflict.differences] == [("<not known>", "OURS")]
+    assert ("sets=" in residual.message, "fields=" in residual.message) == (True, False)
