@@ -222,8 +222,13 @@ def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
 
 
 def _default_summary(step: RecordedStep) -> str:
-    """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2"."""
+    """Describe a call by its tool and its first short arguments that are no ids, as in "Book hotel: Oslo, 2".
+
+    A call that has only ids shows those, so that a person who confirms its undo can tell it from others.
+    """
     values = [*islice(_short_values(step.args), _VALUES_PER_CALL)]
+    if not values:
+        values = [*islice(_short_values([*step.args.values()]), _VALUES_PER_CALL)]
     title = as_title(step.tool)
     if not values:
         return title

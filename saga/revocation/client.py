@@ -99,6 +99,8 @@ class RevocationReport(RevocationJobStatus):
 
 def in_a_sentence(status: RevocationJobStatus) -> str:
     """The totals of a job's report so far, or of its preview."""
+    if not status.preview.count and not status.is_working:
+        return "No saga will be undone."
     if status.confirmation is None:
         return _describe_totals(status.preview, _IN_PREVIEW, money_label="Money to return")
     return _describe_totals(status.done, _IN_REPORT, money_label="Money returned")

@@ -258,15 +258,16 @@ class RevocationJob:
         previewed: list[PreviewedSaga] = []
         for saga, undo_previews in zip(page.sagas, previews_by_saga, strict=True):
             previewed.append(_previewed(saga, predictor.predict(saga, undo_previews), undo_previews))
+        if self._status.selection.last:
+            # A page then has one saga. If nothing of it is in effect, it is not the job's, and the search continues.
+            previewed = [each for each in previewed if each.preview.prospect is not ExpectedOutcome.GONE]
         await self._store("preview", self._status.previewed_pages + 1, previewed)
         self._count_page(previewed)
 
         if self._status.phase is JobPhase.UNCONFIRMED:
             # The preview was discarded meanwhile.
             return RevocationJobInput(status=self._status, cursor=None)
-        # With ``last``, a page has one saga. If a person has undone that by hand, the search continues.
-        has_saga_in_effect = any(each.preview.prospect is not ExpectedOutcome.GONE for each in previewed)
-        has_found_last = self._status.selection.last and has_saga_in_effect
+        has_found_last = self._status.selection.last and bool(previewed)
         if page.next is None or has_found_last:
             self._set(phase=JobPhase.PREVIEWED)
             return RevocationJobInput(status=self._status, cursor=None)

@@ -48,7 +48,7 @@ class Selection(SagaFilters):
         until: They began before this time.
         after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must belong to the same
             tenant and user.
-        last: Only the newest of them. Once that is revoked, the one before it is the newest.
+        last: Only the newest of them that has an effect left. The preview has at most this one saga.
         task_queue: The task queue of their application. ``Countermand.preview_revoke`` sets its own.
 
     A filter that is passed must have a value. Otherwise a missing user id would choose the sagas of all users.

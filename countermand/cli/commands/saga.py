@@ -13,7 +13,15 @@ from temporalio.client import Client
 from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.cli.commands.revoke import FilterOptions, revoke
 from countermand.cli.options.graphs import GraphChoice, serve_local_undos
-from countermand.cli.options.sagas import NEEDS_WORKER, By, SagaId, own_queues, reading_client, temporal_client
+from countermand.cli.options.sagas import (
+    NEEDS_WORKER,
+    By,
+    SagaId,
+    own_queues,
+    reading_client,
+    resolve_options,
+    temporal_client,
+)
 from countermand.cli.terminal.console import (
     COMMITTED,
     ERROR,
@@ -37,7 +45,7 @@ from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import CauseKind, CompensationStatus, Residual, ResidualStatus, SagaState
+from countermand.saga.model.reports import CauseKind, CompensationStatus, Residual, SagaState
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import (
     ANONYMOUS,
@@ -372,7 +380,7 @@ def _show_residual(detail: SagaDetail, residual: Residual) -> None:
             lines.append(f"arguments: {in_words(shown_fields(step.args))}")
             lines.append(f"result: {_result_in_words(step.result)}")
             lines.append(f"key: {residual.key}; user: {step.call.principal.user or 'none'}")
-    choices = _choices_for(residual)
+    choices = resolve_options(residual)
     if detail.state is SagaState.NEEDS_ATTENTION and choices:
         lines.append(f"next: countermand saga resolve {detail.id} {residual.step_no} {choices}")
 
@@ -388,27 +396,6 @@ def _result_in_words(result: JsonObject | None) -> str:
     if fields.keys() == {"result"}:
         return repr(fields["result"])
     return in_words(fields)
-
-
-def _choices_for(residual: Residual) -> str:
-    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide.
-
-    A residual has a ``conflict`` if its undo has stopped because it would overwrite another party's later change.
-    """
-    if residual.conflict is not None:
-        if residual.status is ResidualStatus.IN_EFFECT:
-            # The conflict is decided already: the other change is kept.
-            return ""
-        # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
-        return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
-
-    by_hand = "--done-by-hand --reason TEXT"
-    choices_by_status = {
-        ResidualStatus.FAILED: f"--retry, or {by_hand}",
-        ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
-        ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
-    }
-    return choices_by_status.get(residual.status, "")
 
 
 def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:

@@ -22,6 +22,7 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import find_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, ServersAlreadyRunning
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.reports import Residual, ResidualStatus
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
@@ -88,6 +89,27 @@ def own_queues(settings: Settings) -> list[str]:
     loaded = configured_application(settings)
     queue = loaded.sagas.task_queue if loaded else settings.task_queue
     return [queue, queue_of_batches(queue)]
+
+
+def resolve_options(residual: Residual) -> str:
+    """Return the options of ``saga resolve`` that apply to a residual; empty if there is nothing to decide.
+
+    A residual has a ``conflict`` if its undo has stopped because it would overwrite another party's later change.
+    """
+    if residual.conflict is not None:
+        if residual.status is ResidualStatus.IN_EFFECT:
+            # The conflict is decided already: the other change is kept.
+            return ""
+        # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
+        return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
+
+    by_hand = "--done-by-hand --reason TEXT"
+    choices_by_status = {
+        ResidualStatus.FAILED: f"--retry, or {by_hand}",
+        ResidualStatus.IN_DOUBT: f"{by_hand}, or --give-up --reason TEXT",
+        ResidualStatus.IN_EFFECT: f"--accept --reason TEXT, or {by_hand}",
+    }
+    return choices_by_status.get(residual.status, "")
 
 
 def checked_id(option: str, value: str) -> str:

@@ -45,7 +45,9 @@ def chat(
     attach: Annotated[
         tuple[ExistingFile, ...], Parameter(help="Send this image or file with the first message; can be repeated.")
     ] = (),
-    yes: Annotated[bool, Parameter(name="--yes", help="Confirm the request in advance.")] = False,
+    yes: Annotated[
+        bool, Parameter(name="--yes", help="Confirm quotes and /undo in advance; not approvals or breakpoints.")
+    ] = False,
     json_output: Annotated[
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,

@@ -43,7 +43,7 @@ from countermand.cli.commands.chat.display import (
     show_undo_result,
 )
 from countermand.cli.commands.revoke import run_job
-from countermand.cli.options.sagas import local_user
+from countermand.cli.options.sagas import local_user, resolve_options
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -68,7 +68,6 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import (
     ApprovalRequest,
     PendingStep,
-    ResidualStatus,
     SagaReport,
     SagaState,
     undid_nothing,
@@ -195,17 +194,9 @@ class ChatTerminal:
             follow = f"countermand saga show {saga.id}"
             self._console.print(f"The rollback continues whenever a worker runs: {follow}", soft_wrap=True)
         for residual in saga.residuals:
-            resolve = f"countermand saga resolve {saga.id} {residual.step_no}"
-            if residual.status is ResidualStatus.FAILED:
-                self._console.print(
-                    f"An operator can undo step {residual.step_no} again: {resolve} --retry", soft_wrap=True
-                )
-            elif residual.status in {ResidualStatus.IN_DOUBT, ResidualStatus.IN_EFFECT}:
-                self._console.print(
-                    f"Check step {residual.step_no} at its provider. If its effect is gone: {resolve} --done-by-hand; "
-                    "to keep it: --give-up. Both need a --reason.",
-                    soft_wrap=True,
-                )
+            if options := resolve_options(residual):
+                resolve = f"countermand saga resolve {saga.id} {residual.step_no} {options}"
+                self._console.print(f"Check step {residual.step_no} at its provider, then: {resolve}", soft_wrap=True)
 
     def _show_later_outcomes(self) -> None:
         """Report the sagas of earlier turns that have ended since: one that was kept open, or a slow rollback."""
@@ -267,7 +258,8 @@ class ChatTerminal:
         if self._as_json:
             print_json({"revocation": found.model_dump(mode="json")})
         elif found.sagas:
-            show(stdout(), found.sagas[0])
+            (order,) = found.sagas
+            show(stdout(), order)
         else:
             stdout().print("This conversation has no order to undo.")
 

@@ -68,6 +68,12 @@ async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Sag
     return SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=180))
 
 
+def test_a_summary_shows_the_ids_of_a_call_that_has_nothing_else() -> None:
+    step = booking("a").steps[0].model_copy(update={"args": {"flight_id": 3}})
+
+    assert contents_of("a", SagaState.COMMITTED, [step], Toolset()).summary == "Book flight: 3"
+
+
 def test_a_summary_counts_the_calls_that_differ_only_in_their_ids() -> None:
     steps = [*booking("a").steps, *booking("b").steps]
 

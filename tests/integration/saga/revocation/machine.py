@@ -193,6 +193,7 @@ class RevocationMachine(RuleBasedStateMachine):
         if result is None:
             return
         self._check_twin(without=())
+        assert not selection.last or len(result.sagas) <= 1, "a chat shows only one saga, and confirms the whole job"
         if result.to_undo:
             result = self._application.confirm(result.id, fault)
         note(f"{selection}: {[(line.id, line.outcome, [*map(str, line.steps)]) for line in result.sagas]}")

@@ -429,6 +429,21 @@ def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_alread
     assert (team.titles, team.desk.booked) == (["first", "second"], ["seat"])
 
 
+def test_the_preview_of_the_last_saga_has_only_the_saga_that_is_then_revoked(team: Team) -> None:
+    last_with_an_effect = team.retitle(1, "bad")
+    team.retitle(2, "second")
+
+    preview = team.preview(last=True)
+    report = team.confirm(preview)
+
+    assert (outcomes(preview), outcomes(report)) == (
+        {last_with_an_effect: "undo"},
+        {last_with_an_effect: "compensated"},
+    )
+    assert team.titles == ["first", "second"]
+    assert str(team.preview(last=True)) == "No saga will be undone."
+
+
 def test_files_are_previewed(team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COUNTERMAND_TEST_FOLDER", str(tmp_path / "state"))
     (root := tmp_path / "project").mkdir()
