@@ -353,6 +353,12 @@ class SqlCheckpointer(ThreadedCheckpointer):
                 by_location[row.location] = columns
         return {statement: [*by_location.values()] for statement, by_location in by_statement.items()}
 
+    def threads_with(self, namespace: str, checkpoint_id: str) -> set[str]:
+        """Return the threads that have this checkpoint. Nothing is decrypted, so a damaged row is found too."""
+        query = select(_CheckpointRow.thread).filter_by(namespace=namespace, checkpoint=checkpoint_id)
+        with reading(self._engine) as connection:
+            return set(connection.scalars(query))
+
     def read_row(self, config: RunnableConfig) -> SerializedRow | None:
         """Read the checkpoint that a config names, without deserializing it; None if there is none."""
         with reading(self._engine) as connection:

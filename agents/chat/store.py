@@ -8,7 +8,7 @@ the policy remembers. The session's workflow holds only a reference to the newes
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, Checkpoint, empty_checkpoint
@@ -21,6 +21,9 @@ from countermand.cache.values import ContextRef, SessionContext
 from countermand.saga.model.types import JsonObject, Principal, StepContext
 from countermand.saga.pipeline.pipeline import AttemptPhase, ProgressListener
 from countermand.saga.storage.envelope import UndecodableValue
+
+if TYPE_CHECKING:
+    from countermand.cache.sql_checkpointer import SqlCheckpointer
 
 STEP = "step"
 TEXT = "text"
@@ -79,11 +82,6 @@ class ConversationStore:
         thread: RunnableConfig = {"configurable": {"thread_id": session, "checkpoint_ns": _OWNER_NAMESPACE}}
         await asyncio.to_thread(self.checkpointer.put, thread, checkpoint, {}, {})
 
-    async def sessions_of(self, owner: Principal) -> set[str]:
-        """Return the ids of the stored conversations that a user has begun."""
-        owned: RunnableConfig = {"configurable": {"checkpoint_ns": _OWNER_NAMESPACE, "checkpoint_id": _owner_id(owner)}}
-        return {saved.config.get("configurable", {})["thread_id"] async for saved in self.checkpointer.alist(owned)}
-
     def _load(self, ref: ContextRef) -> SessionContext | None:
         at: RunnableConfig = {"configurable": _thread_of(ref) | {"checkpoint_id": _checkpoint_id(ref)}}
         try:
@@ -122,6 +120,11 @@ def _as_checkpoint(context: SessionContext) -> Checkpoint:
     # A checkpointer stores only the channels whose versions ``put`` is given as new, in its last argument.
     checkpoint["channel_versions"] = {_CHANNEL: checkpoint["id"]}
     return checkpoint
+
+
+def sessions_of(owner: Principal, threads: "SqlCheckpointer") -> set[str]:
+    """Return the ids of the stored conversations that a user has begun. This call blocks."""
+    return threads.threads_with(_OWNER_NAMESPACE, _owner_id(owner))
 
 
 def _owner_id(owner: Principal) -> str:

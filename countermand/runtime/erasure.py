@@ -21,7 +21,7 @@ from countermand.agents.batch.lines import BatchRef
 from countermand.agents.chat.attachments import Attachments
 from countermand.agents.chat.client import read_session
 from countermand.agents.chat.session_state import TurnState
-from countermand.agents.chat.store import ConversationStore
+from countermand.agents.chat.store import sessions_of
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.agents.langgraph.transaction.run_recorder import RECORDING
 from countermand.cache.connection import RedisConnection, RedisUnavailable
@@ -128,7 +128,7 @@ async def forget(
 
 async def _sessions_without_workflow(client: Client, threads: "SqlCheckpointer", owner: Principal) -> set[str]:
     """Return the user's closed conversations whose histories have expired, unless their ids are in use again."""
-    stored = await ConversationStore(threads).sessions_of(owner)
+    stored = await asyncio.to_thread(sessions_of, owner, threads)
     workflows = await bounded_gather(lambda session: describe_workflow(client, session), stored)
     return stored - {workflow.id for workflow in workflows if workflow}
 

@@ -83,7 +83,8 @@ class BundledLookup(FrozenModel):
         args: The call's arguments; for ``owns``, its ids.
         price: The answer of ``price``.
         foreign_id: The answer of ``owns``: an id that is not the user's, or empty.
-        refusal: Why the lookup was refused, as for an object that does not exist.
+        error: Why it has no answer, as for an object that does not exist.
+        is_refusal: Whether that error was a refusal, whose text the model gets to read.
     """
 
     tool: str
@@ -91,13 +92,19 @@ class BundledLookup(FrozenModel):
     args: JsonValue
     price: Money | None = None
     foreign_id: str = ""
-    refusal: str | None = None
+    error: str | None = None
+    is_refusal: bool = False
 
     @classmethod
     def of(cls, tool: str, kind: str, given: PriceInput | OwnershipCheckInput | StepInput) -> Self:
         """Describe a lookup by its activity's input, without an answer."""
         args = given.claimed if isinstance(given, OwnershipCheckInput) else given.args
         return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(args)})
+
+    def is_retried_by(self, later: Self) -> bool:
+        """Whether this lookup has failed without a refusal, and a later one asks the same."""
+        is_same = (self.tool, self.kind, self.args) == (later.tool, later.kind, later.args)
+        return is_same and self.error is not None and not self.is_refusal
 
 
 class ReplayBundle(FrozenModel):
@@ -131,7 +138,6 @@ class ReplayBundle(FrozenModel):
         """
         names = set(self.runs.part_of_graph)
         names.update(step.tool for step in self.steps)
-        names.update(lookup.tool for lookup in self.lookups if lookup.refusal is not None)
         names.update(call.tool for call in self.runs.tool_calls)
         return names
 
@@ -195,7 +201,7 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns, graph: s
 
 
 async def _lookups(client: Client, saga_id: str) -> list[BundledLookup]:
-    """Read a saga's lookups from its history, without those that an outage has left unanswered."""
+    """Read a saga's lookups from its history. Of those that an outage has made it repeat, only the last is kept."""
     converter = client.data_converter
     by_event_id: dict[int, BundledLookup] = {}
     answered: list[BundledLookup] = []
@@ -208,12 +214,16 @@ async def _lookups(client: Client, saga_id: str) -> list[BundledLookup]:
         tool, _, kind = scheduled.activity_type.name.rpartition(".")
         if tool and kind in LOOKUP_INPUTS:
             given = await decode(converter, scheduled.input, LOOKUP_INPUTS[kind])
-            by_event_id[event.event_id] = BundledLookup.of(tool, kind, given)
+            asked = BundledLookup.of(tool, kind, given)
+            by_event_id[event.event_id] = asked
+            answered = [earlier for earlier in answered if not earlier.is_retried_by(asked)]
 
         lookup = by_event_id.get(scheduled_event_id(event))
-        if lookup and failure.application_failure_info.type == REFUSED:
-            refusal = await failure_message(converter, failure)
-            answered.append(lookup.model_copy(update={"refusal": for_recording(refusal)}))
+        if lookup and failure.HasField("application_failure_info"):
+            # The error of an ownership check may describe another user's data, and no model gets to read it.
+            error = "failed" if lookup.kind == "owns" else for_recording(await failure_message(converter, failure))
+            is_refusal = failure.application_failure_info.type == REFUSED
+            answered.append(lookup.model_copy(update={"error": error, "is_refusal": is_refusal}))
         elif lookup and result.payloads:
             answered.append(await _with_answer(lookup, converter, result))
     return answered
@@ -260,8 +270,8 @@ def _problems(bundle: ReplayBundle) -> Iterator[str]:
         if why:
             yield f"steps.{index}: {why}"
     for index, lookup in enumerate(bundle.lookups):
-        if lookup.kind == "price" and lookup.price is None and lookup.refusal is None:
-            yield f"lookups.{index}: neither a price nor a refusal"
+        if lookup.kind == "price" and lookup.price is None and lookup.error is None:
+            yield f"lookups.{index}: neither a price nor an error"
     for index, model_call in enumerate(bundle.runs.model_calls):
         if not _has_valid_response(model_call):
             yield f"runs.model_calls.{index}: neither an answer of a model nor an error"

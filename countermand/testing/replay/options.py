@@ -52,9 +52,10 @@ class ReplayOptions:
 
     def real_tools(self, bundle: ReplayBundle, reads: Collection[str], handoffs: Collection[str]) -> RealTools:
         """The tools that run, given the patterns that the graph lists as ``reads``. Raises ``ReplayOptionInvalid``."""
+        tools = bundle.tools | {lookup.tool for lookup in bundle.lookups}
         for pattern in self.real:
-            if not any(fnmatchcase(name, pattern) for name in bundle.tools):
-                known = ", ".join(sorted(bundle.tools))
+            if not any(fnmatchcase(name, pattern) for name in tools):
+                known = ", ".join(sorted(tools))
                 raise ReplayOptionInvalid(f"real has {pattern!r}, but the bundle's tools are {known}")
         # ``part_of_graph`` names the undeclared tools that must run because no result can replace them, such as a
         # handoff. But a file alone must not make a tool run: the user has to list it in ``real``, or the graph's code

@@ -105,9 +105,13 @@ class ToolResultPlayer(RunRecorder):
         """Whether the new run has made compensable calls in parallel, so that their order is a matter of chance."""
         return any(_are_parallel(*pair) for pair in combinations(self._positions_of_writes, 2))
 
-    def approves(self, tool: str, _args: JsonObject) -> bool:
+    def approves(self, tool: str, args: JsonObject) -> bool:
         """Approve a call if the recorded run called its tool. A call that was rejected then left no step."""
-        return tool in self._bundle.tools
+        # Nor did one whose object could not be read after its approval. That read stops it now too.
+        unreadable = [each for each in self._bundle.lookups if each.kind == "read" and each.error is not None]
+        masked = for_recording(args)
+        is_unreadable = any(each.tool == tool and self.replacements.is_same(each.args, masked) for each in unreadable)
+        return tool in self._bundle.tools or is_unreadable
 
     def find_step(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep | None:
         """Find the recorded step with these arguments. Of several equal steps, prefer the one with this number."""

@@ -20,6 +20,7 @@ from countermand.application.client import Countermand
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
+    UNAVAILABLE,
     ProbeOutput,
     StepInput,
     StepOutput,
@@ -73,8 +74,8 @@ class RecordedProviders(ToolInterceptor):
         if kind == "probe":
             return self._recorded_probe(tool, input_of(given, StepInput))
         recorded = self._player.take_lookup(BundledLookup.of(tool, kind, input_of(given, LOOKUP_INPUTS[kind])))
-        if recorded.refusal is not None:
-            raise failure(recorded.refusal, REFUSED)
+        if recorded.error is not None:
+            raise failure(recorded.error, REFUSED if recorded.is_refusal else UNAVAILABLE)
         # Only the tool's own undo would use the object that ``read`` returns, and that undo is stubbed too.
         return {"price": recorded.price, "owns": recorded.foreign_id, "read": ObjectSnapshot()}[kind]
 

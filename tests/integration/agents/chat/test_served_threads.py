@@ -142,6 +142,9 @@ async def test_a_conversation_is_erased_after_temporal_has_deleted_it(
         await until(partial(is_deleted, session))
     await sagas.chat(served, session=reused, principal=Principal(user="bob")).asay("hello")
     await settled_context(client, reused)
+    # An erasure must not depend on reading what it deletes.
+    with closing(sqlite3.connect(sagas.settings.state_folder / "checkpoints.db")) as database, database:
+        database.execute("UPDATE thread_checkpoints SET body = x'00' WHERE thread = ?", [expired])
 
     async with RedisConnection(valkey.url, PATIENT) as redis:
         with (

@@ -7,7 +7,23 @@ from langchain_core.runnables import RunnableLambda
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
 
-from countermand import Cost, Countermand, Limit, Limits, Money, Policy, Principal, ToolRefused, Trust, restorable
+from countermand import (
+    Cost,
+    Countermand,
+    Limit,
+    Limits,
+    Money,
+    Policy,
+    Principal,
+    SagaState,
+    ToolRefused,
+    Trust,
+    restorable,
+)
+from countermand.agents.langgraph.transaction.run_recorder import RecordedRuns
+from countermand.testing.generated_values import GeneratedValueMap
+from countermand.testing.replay.bundle import BundledLookup, ReplayBundle
+from countermand.testing.replay.player import RealTools, ToolResultPlayer
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.recording import recorded
 from tests.support.own_graphs import asks, chain
@@ -24,7 +40,7 @@ def high_price() -> Money:
 
 
 def is_own(room_id: str) -> bool:
-    return room_id == "single"
+    return {"single": True, "suite": False}[room_id]
 
 
 @pytest.mark.parametrize(
@@ -34,6 +50,7 @@ def is_own(room_id: str) -> bool:
         pytest.param("suite", {"cost": Cost(known_price)}, id="it has no price"),
         pytest.param("suite", {"cost": Cost(high_price)}, id="it exceeds a limit"),
         pytest.param("suite", {"cost": "free", "trust": Trust(owns={"room": is_own})}, id="its id is another's"),
+        pytest.param("attic", {"cost": "free", "trust": Trust(owns={"room": is_own})}, id="its owner's check raises"),
     ],
 )
 async def test_a_call_that_was_stopped_before_its_step_is_replayed(
@@ -76,3 +93,12 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
     replay_bundle(graph, path, ending="compensated")
 
     assert requests == []
+
+
+@pytest.mark.parametrize(("room_id", "is_approved"), [("attic", True), ("suite", False)])
+def test_a_failed_read_approves_only_its_own_call(room_id: str, is_approved: bool) -> None:
+    read = BundledLookup(tool="book", kind="read", args={"room_id": "attic"}, error="no such room", is_refusal=True)
+    bundle = ReplayBundle(saga="trip", state=SagaState.COMPENSATED, steps=(), lookups=(read,), runs=RecordedRuns())
+    player = ToolResultPlayer(bundle, GeneratedValueMap(), RealTools(["book"], steering=()))
+
+    assert player.approves("book", {"room_id": room_id}) is is_approved
