@@ -312,16 +312,19 @@ async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Counte
 
 async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["b"] = ["request lost"]
-    agent = sagas.wrap(agent_with(api.tool("probe", Guarantees(late_calls_within=timedelta(seconds=25))), "a", "b"))
-    run = asyncio.create_task(agent.ainvoke(GO))
+    settings = sagas.settings.model_copy(update={"recovery_seconds": 600})
 
     async def has_failed() -> bool:
         return bool(api.requests["b"])
 
-    await until(has_failed)
-    run.cancel()
-    async with asyncio.timeout(20):
-        await asyncio.wait([run])
+    # The shared application would outlive the provider, and its exit would wait for a probe that can't succeed.
+    async with Countermand(name="patient", settings=settings) as patient:
+        agent = patient.wrap(agent_with(api.tool("probe", Guarantees()), "a", "b"))
+        run = asyncio.create_task(agent.ainvoke(GO))
+        await until(has_failed)
+        run.cancel()
+        async with asyncio.timeout(20):
+            await asyncio.wait([run])
 
     assert (api.drain(), len(api.requests["b"])) == ({}, 1)
 

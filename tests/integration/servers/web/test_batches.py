@@ -53,5 +53,10 @@ async def test_a_batch_of_an_earlier_release_neither_blocks_nor_hides_another(sh
         search_attributes=owner,
     )
     started = await shop.post("/api/batches", {"name": "new.csv", "content": "text\nhello\n"}, "operator-own")
+    batch = started.json()["batch"]
 
-    assert await shop.sees("operator-own", "batches", started.json()["batch"])
+    async def has_ended() -> bool:
+        return (await batches.status(shop.served.client, batch)).ended == 1
+
+    assert await shop.sees("operator-own", "batches", batch)
+    await until(has_ended)
