@@ -24,7 +24,6 @@ from pydantic_core import to_json
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
-from countermand.saga.model.types import JsonObject
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, is_server_error
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
@@ -90,10 +89,6 @@ class ResultSerializer:
             return self.model.model_validate(found)
         except ValidationError:
             return None
-
-    def schema(self) -> JsonObject:
-        """The JSON schema of a recorded result, from which a dry run makes one up."""
-        return self.model.model_json_schema()
 
     def restore(self, recorded: BaseModel) -> object:
         """Convert a recorded result back to the value that the function returned."""

@@ -261,41 +261,6 @@ class ChatClient:
             self.client, content, name=name, mime_type=mime_type, tenant=self.tenant, task_queue=self.task_queue
         )
 
-    async def plan(
-        self,
-        text: str,
-        *,
-        by: str | None = None,
-        attachments: Attachments = (),
-        configurable: dict[str, str] | None = None,
-        context: dict[str, str] | None = None,
-    ) -> TurnResult:
-        """Dry-run a request as if the user ``by`` had confirmed it. The turn is not part of the session.
-
-        ``configurable`` and ``context`` have values for the graph's config and for its runtime context.
-        """
-        turn = TurnInput(
-            text=text,
-            attachments=attachments,
-            model=self.model,
-            graph=self.graph,
-            principal=Principal(user=by, tenant=self.tenant),
-            confirmed=True,
-            dry_run=True,
-            configurable=configurable or {},
-            context_values=context or {},
-            # A dry run has no effects, so neither lists of sagas nor recovery need to find it.
-            options=self.options.model_copy(update={"visibility": False}),
-        )
-        return await self.client.execute_workflow(
-            GraphTurn.run,
-            turn,
-            id=f"dry-run-{uuid.uuid4().hex[:12]}",
-            # Only the workers of the graph's application have its tools. A toolset's graph has no queue of its own.
-            task_queue=self.graph.task_queue or self.task_queue,
-            search_attributes=owned_by(self.options, turn.principal),
-        )
-
     async def watch(self, ticket: AcceptedTurn) -> AsyncGenerator[SagaReport | str]:
         """Yield the saga's report whenever it changes, and the model's tokens as they arrive, until the turn ends.
 

@@ -13,7 +13,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.saga.workflows.messages import RollbackMode
 
-RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|dry_run|idempotency_key|__.*")
+RESERVED_KEY = re.compile(r"|thread_id|checkpoint_.*|countermand.*|idempotency_key|__.*")
 """The keys of ``config["configurable"]`` that an operator can't set."""
 
 _USER = "{user}"

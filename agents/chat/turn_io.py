@@ -28,7 +28,6 @@ from countermand.saga.model.masking import Masked
 from countermand.saga.model.model_budgets import ModelUsage
 from countermand.saga.model.reports import (
     ApprovalRequest,
-    DryRunStep,
     SagaReport,
     SagaState,
     StepReport,
@@ -85,7 +84,7 @@ class TurnInput(FrozenModel):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     Attributes:
-        session: The conversation's id; None for a line of a batch, and for a dry run.
+        session: The conversation's id; None for a line of a batch.
         context: Refers to the stored messages of the conversation so far; None before its first turn.
         confirmed: Whether the user has confirmed the request in advance.
         configurable: Values for the graph's ``config["configurable"]``.
@@ -109,7 +108,6 @@ class TurnInput(FrozenModel):
     turn: int = Field(default=1, ge=1)
     context: ContextRef | None = None
     confirmed: bool = False
-    dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
     configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
     context_values: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
     session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
@@ -138,7 +136,6 @@ class TurnResult(FrozenModel):
         usage: Requests, tokens and cost, by model.
         session_state: What the policy remembers for the next turn.
         thread: The checkpoint that the next turn continues from, with the graph's output.
-        plan: What a dry run would do.
         no_effect: Whether it committed without a lasting effect.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
@@ -151,7 +148,6 @@ class TurnResult(FrozenModel):
     usage: dict[str, ModelUsage] = Field(default={})
     session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
     thread: InThread = ThreadState()
-    plan: tuple[DryRunStep, ...] = ()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
     open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)

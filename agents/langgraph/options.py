@@ -84,7 +84,6 @@ class TransactionOptions:
     keep_open: timedelta | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST))
     on_rollback: OnRollback = field(default="raise", metadata=_rule(OptionNestingRule.OUTERMOST))
     idempotency_key: str | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST))
-    dry_run: bool = field(default=False, metadata=_rule(OptionNestingRule.OUTERMOST))
 
     def __post_init__(self) -> None:
         """Reject invalid options now; otherwise they would be noticed only after an effect."""

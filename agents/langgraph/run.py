@@ -71,13 +71,10 @@ class WrappedGraphRun:
         self._sync_lock = asyncio.Lock()
 
         served = transaction.served if owns else None
-        # A dry run must neither continue nor end the sagas of its thread. A served one has a thread of its own, from
-        # which the next run continues if this one loses its worker.
-        is_dry_run = transaction.options.dry_run and not served
-        self._thread = None if is_dry_run else GraphThread.of(start.graph, start.config)
+        self._thread = GraphThread.of(start.graph, start.config)
         # The thread whose earlier sagas this run has to continue or end. For a served run, its session does that.
         own_thread = None if served else self._thread
-        if not (served or is_dry_run or transaction.thread_id):
+        if not (served or transaction.thread_id):
             transaction.thread_id = own_thread.id if own_thread else _named_thread(start)
         transaction.graph_tools.use(start.graph)
 
@@ -365,8 +362,7 @@ class WrappedGraphRun:
         if self._root.resumable:
             await self._record_pause(caller)
         elif transaction.saga_client.started:
-            why = "as a dry run" if transaction.options.dry_run else "without a checkpointer"
-            transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
+            transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
 
     async def _record_pause(self, caller: WaitingCaller) -> None:
         await self._record_breakpoints(caller)

@@ -39,18 +39,15 @@ _CHANGES_IN_A_REPEAT = {"messages", "remaining_steps", "is_last_step"}
 """The fields of an agent's state that differ when LangGraph runs a task again."""
 
 
-def recorded_arguments(invocation: ToolInvocation, *, dry_run: bool = False) -> JsonObject:
-    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``.
-
-    A ``dry_run`` also accepts the made-up results of earlier calls, even where they have the wrong form.
-    """
+def recorded_arguments(invocation: ToolInvocation) -> JsonObject:
+    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
     tool = invocation.tool.declaration
     given = invocation.chosen
     # LangChain validates arguments against a pydantic model, but not against a JSON schema, so there we have to.
     model: Any = tool.args
     has_json_schema = isinstance(invocation.tool.args_schema, dict) or issubclass(model, RootModel)
     if has_json_schema:
-        args = parse_arguments(tool.args, to_jsonable_python(given), dry_run=dry_run)
+        args = parse_arguments(tool.args, to_jsonable_python(given))
     else:
         # LangChain has filled in the defaults. They are left out, so that they don't count as given.
         values = {

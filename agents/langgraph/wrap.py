@@ -37,7 +37,7 @@ from countermand.agents.langgraph.options import TransactionOptions, nest
 from countermand.agents.langgraph.run import WrappedGraphRun
 from countermand.agents.langgraph.stream_chunks import StreamChunkFormat
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RunArguments, RunResultSerializer
-from countermand.agents.langgraph.threads.thread import WRITER, GraphThread
+from countermand.agents.langgraph.threads.thread import WRITER
 from countermand.agents.langgraph.tracking.tasks import MAY_CONTINUE
 from countermand.agents.langgraph.transaction.rollback_notices import notice_messages
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
@@ -288,8 +288,6 @@ class _SagaStream:
         outer = self._outer_scope()
         self._config = with_inherited(self._graph, self._config)
         options = self._wrapping.options
-        if configured(self._graph, self._config, "dry_run"):
-            options = replace(options, dry_run=True)
 
         is_within_graph = bool(task_ids(self._config))
         if is_within_graph:
@@ -305,10 +303,6 @@ class _SagaStream:
             if options.progress and "custom" in self._chunks.modes:
                 # With a set in place of None, the transaction reports each undo to the stream as it happens.
                 outer.transaction.shown_undos = set()
-        # A served dry run may write checkpoints: it has a thread of its own, which no conversation continues.
-        is_served = owns and outer.transaction.served
-        if outer.transaction.options.dry_run and not is_served:
-            self._make_thread_read_only()
 
         results = cast("_SagaGraphMixin", self._graph).countermand_results
         context = self._options.get("context")
@@ -322,12 +316,6 @@ class _SagaStream:
         key = configured(self._graph, self._config, "idempotency_key")
         inherited = ensure_config().get("configurable", {}).get("idempotency_key")
         return None if key in (None, inherited, outer.transaction.key) else str(key)
-
-    def _make_thread_read_only(self) -> None:
-        """Keep a dry run's made-up results out of its thread."""
-        thread = GraphThread.of(self._graph, self._config)
-        if thread is not None:
-            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
         """Add the scope in which the graph's tools find their transaction, and a cache that holds no effects."""

@@ -178,7 +178,6 @@ class Countermand:
         run is part of that saga, and raises when it starts if one of its options can't apply there.
 
         A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
-        With ``dry_run`` there, no declared effect runs, the thread is only read, and the report has the ``plan``.
 
         Args:
             graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
@@ -310,7 +309,6 @@ class Countermand:
         rollback: RollbackMode = "on_refusal",
         keep_open: timedelta | None = None,
         idempotency_key: str | None = None,
-        dry_run: bool = False,
     ) -> TransactionBlock:
         """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
 
@@ -324,7 +322,6 @@ class Countermand:
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
             idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
                 the first; after a complete rollback, they are made again.
-            dry_run: Calls with effects are checked, but return made-up results. The report's ``plan`` lists them.
 
         Raises:
             IdempotencyError: The block makes other calls than the one that has committed with its key.
@@ -346,7 +343,6 @@ class Countermand:
             rollback=rollback,
             keep_open=keep_open,
             idempotency_key=idempotency_key,
-            dry_run=dry_run,
         )
         return TransactionBlock(self._begin, options)
 
@@ -699,7 +695,7 @@ class Countermand:
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
         transaction = Transaction(engine, options, lease=self._lease, resume_within=self._resume_within)
-        transaction.recorder = RunRecorder() if self.settings.record_runs and not options.dry_run else None
+        transaction.recorder = RunRecorder() if self.settings.record_runs else None
         return transaction
 
     async def _report_of_saga(self, saga_id: str) -> SagaReport:

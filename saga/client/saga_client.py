@@ -448,10 +448,6 @@ class SagaClient:
     def _workflow_handle(self, client: Client) -> SagaWorkflowHandle:
         """The workflow's handle, with the latest start input."""
         options = self._engine.options
-        if self.start.dry_run:
-            # ``visibility`` sets the search attribute by which lists and recovery find a saga. A dry run belongs in no
-            # list, and has nothing to undo.
-            options = options.model_copy(update={"visibility": False})
         # A served run needs no lease, and a client that only reads or ends another run's saga holds none.
         holds_lease = self.started and not self.start.client
         start = self.start.model_copy(update={"options": options, "holder": self._lease_token if holds_lease else ""})

@@ -364,32 +364,6 @@ class LockWait(FrozenModel):
         return f"step {self.step_no} waits for the lock {self.lock}, held by {self.holder}"
 
 
-class DryRunStep(FrozenModel):
-    """A step that a dry run would have made.
-
-    Attributes:
-        no: Its position in the plan, from 1.
-        agent: The agent that chose the call.
-        tool: The tool's name.
-        args: The call's arguments.
-        current: For a ``restorable`` tool, the values that its object has now.
-        price: Its price, if known.
-        undo: How it would be undone, in words.
-        asks: The policy's rule that would require an approval first, if any.
-        point_of_no_return: Whether it is the pivot, after which the saga can't be rolled back.
-    """
-
-    no: int
-    agent: str
-    tool: str
-    args: JsonObject
-    current: JsonObject | None = Field(default=None, exclude_if=lambda current: current is None)
-    price: Money | None
-    undo: str
-    asks: str | None
-    point_of_no_return: bool
-
-
 class ReplacedCall(FrozenModel):
     """A refused call that another call has replaced, so that its run could commit without it.
 
@@ -425,7 +399,6 @@ class SagaReport(FrozenModel):
         approvals: The calls that wait for a person's approval now.
         lock_waits: The locks that its steps are waiting for.
         pending: The calls and undos that their providers have not finished, and the calls that are being recovered.
-        plan: The steps that it would have made, if it is the dry run of a graph or a block.
     """
 
     id: str
@@ -438,7 +411,6 @@ class SagaReport(FrozenModel):
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
-    plan: tuple[DryRunStep, ...] = Field(default=(), exclude_if=lambda plan: not plan)
 
     def for_customer(self) -> "SagaReport":
         """The report without the text of any exception."""

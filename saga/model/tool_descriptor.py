@@ -1,11 +1,9 @@
 """A tool's metadata without its code, so that a workflow replays on any worker, even after the tool changes."""
 
 from dataclasses import fields
-from operator import not_
 from typing import Any, NoReturn, cast
 
-from pydantic import Field, RootModel, TypeAdapter
-from typing_extensions import override
+from pydantic import RootModel, TypeAdapter
 
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
@@ -34,15 +32,11 @@ NO_UNDO = "nothing: it can't be undone, and all earlier steps become final"
 
 
 class ToolDescriptor(FrozenModel):
-    """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does.
-
-    It has the JSON schema of its ``result`` only where that may be simulated.
-    """
+    """A serializable tool: its non-default ``options``, the names of its ``functions``, and what its undo does."""
 
     options: JsonObject
     functions: tuple[str, ...]
     undo: str
-    result: JsonObject = Field(default={}, exclude_if=not_)
 
     def as_tool(self) -> ToolSpec:
         """Build a ``ToolSpec`` with stub functions, for a workflow, which only schedules them by name."""
@@ -55,24 +49,11 @@ class ToolDescriptor(FrozenModel):
         options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
         for name, value in self.options.items():
             options[name] = _ADAPTERS[name].validate_python(value)
-        result = _with_schema(self.result) if self.result else AnyObject
         # Without ``dynamic``, the saga would insist on the very tool object that its worker serves.
-        return ToolSpec(description="", args=AnyObject, result=result, dynamic=True, **options)
+        return ToolSpec(description="", args=AnyObject, result=AnyObject, dynamic=True, **options)
 
 
-def _with_schema(schema: JsonObject) -> type[AnyObject]:
-    """A model that accepts any object but reports this schema, from which a dry run makes up a result."""
-
-    class SimulatedResult(AnyObject):
-        @classmethod
-        @override
-        def model_json_schema(cls, *_args: object, **_kwargs: object) -> JsonObject:
-            return schema
-
-    return SimulatedResult
-
-
-def describe(tool: ToolSpec, result: JsonObject | None = None) -> ToolDescriptor:
+def describe(tool: ToolSpec) -> ToolDescriptor:
     """Return a tool's serializable description, which is all that a workflow needs."""
     options: JsonObject = {}
     for field in _DATA:
@@ -85,7 +66,7 @@ def describe(tool: ToolSpec, result: JsonObject | None = None) -> ToolDescriptor
         if dumped != {}:
             options[field.name] = dumped
     functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
-    return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool), result=result or {})
+    return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool))
 
 
 def describe_undo(tool: ToolSpec) -> str:

@@ -270,8 +270,7 @@ async def pending_approvals(
     client: Client, *, owner: Principal | None = None, batch: str | None = None, limit: int = 200
 ) -> PendingApprovals:
     """Ask the running sagas, or those of an owner or a batch, for their open requests. ``limit`` counts sagas."""
-    # A served turn that is a dry run publishes no SagaState. It may still ask a person to extend its model budget.
-    query = "(SagaState = 'open' OR WorkflowType = 'GraphTurn') AND ExecutionStatus = 'Running'"
+    query = "SagaState = 'open' AND ExecutionStatus = 'Running'"
     if owner:
         query += f" AND {owner_query(owner)}"
     if batch:

@@ -1,11 +1,10 @@
 """A call on its way to becoming a step: who makes it, and what the guard decides about it."""
 
 import json
-import re
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
-from pydantic import BaseModel, JsonValue, RootModel, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import SagaStep
@@ -16,10 +15,6 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.serialization import dump_args, load
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import FrozenModel, JsonObject
-
-_SIMULATED = re.compile(r"\bplanned-\d+\b")
-_WRONG_FIELDS = {"missing", "extra_forbidden"}
-"""The types of pydantic's errors that concern which fields are given. No simulated value can be their cause."""
 
 _MAX_PROBLEMS_SHOWN = 8
 
@@ -112,17 +107,14 @@ class AdmittedCall:
 # The rule ``schema``: a call's arguments must fit its tool.
 
 
-def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool = False) -> BaseModel:
-    """Validate untrusted arguments. In a dry run they may contain simulated results. Raises ``PolicyRefused``."""
+def parse_arguments(model: type[BaseModel], args: JsonObject) -> BaseModel:
+    """Validate untrusted arguments. Raises ``PolicyRefused``."""
     if key := find_idempotency_key(args):
         raise PolicyRefused("schema", f"{key}: Countermand sets idempotency keys itself: omit it")
     try:
         # Strict: true, "5", 1e2 and 5.0 are not integers. Parsed as JSON, in which dates and enumerations are strings.
         return model.model_validate_json(json.dumps(args), strict=True)
     except ValidationError as error:
-        if dry_run and rejects_only_simulated(error):
-            # Say an id must look like ``pi_123``, and is ``planned-1`` only because the call before was simulated.
-            return UncheckedArgs(args)
         raise PolicyRefused("schema", describe_invalid_arguments(error)) from error
     except Exception as error:
         # A tool's validator may raise anything, which in workflow code would roll back the whole saga.
@@ -158,47 +150,3 @@ def describe_invalid_arguments(error: ValidationError) -> str:
         path = ".".join(map(str, problem["loc"])) or "arguments"
         problems.append(f"{path}: {problem['msg']}")
     return "invalid arguments: " + "; ".join(problems)
-
-
-# The results that a dry run returns for calls that it does not make.
-
-
-class UncheckedArgs(RootModel[JsonObject]):
-    """The arguments of a call that uses a simulated result. The tool's model might not accept them."""
-
-
-def simulated_result(result: type[BaseModel], step_no: int) -> JsonValue:
-    """Make up a result that fits a tool's result model. Each of its strings is ``planned-<step_no>``."""
-    schema: JsonObject = result.model_json_schema()
-    return _simulate(schema, f"planned-{step_no}", schema.get("$defs", {}))
-
-
-def is_simulated(value: JsonValue) -> bool:
-    """Whether a value contains a text of a simulated result."""
-    return _SIMULATED.search(json.dumps(value)) is not None
-
-
-def rejects_only_simulated(error: ValidationError) -> bool:
-    """Whether arguments are invalid only because they contain simulated texts, such as an id of the wrong form."""
-    return all(problem["type"] not in _WRONG_FIELDS and is_simulated(problem["input"]) for problem in error.errors())
-
-
-def _simulate(schema: JsonValue, text: str, definitions: JsonValue) -> JsonValue:
-    """Make up the simplest value that fits a JSON schema, with ``text`` for each string."""
-    match schema:
-        case {"$ref": str(reference)} if isinstance(definitions, dict):
-            name = reference.rpartition("/")[2]
-            # The definition itself is left out, or a model that contains itself would recurse forever.
-            others = {other: part for other, part in definitions.items() if other != name}
-            return _simulate(definitions.get(name), text, others)
-        case {"anyOf": [first, *_]}:
-            return _simulate(first, text, definitions)
-        case {"type": "object", "properties": dict(fields)}:
-            return {name: _simulate(field, text, definitions) for name, field in fields.items()}
-        case {"type": "array", "items": items}:
-            return [_simulate(items, text, definitions)]
-        case {"type": str(kind)}:
-            scalars: JsonObject = {"string": text, "integer": 1, "number": 1, "boolean": False}
-            return scalars.get(kind, {})
-        case _:
-            return {}

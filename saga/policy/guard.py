@@ -10,8 +10,8 @@ Say a saga may spend 100 EUR, and a model calls ``charge`` twice at once, for 60
 first is admitted, and counts from then on, so the second is refused although nothing has been charged yet. ``admit`` is
 not a coroutine, so no parallel call can come between the check of a limit and its use.
 
-Limits, ownership and taint span a session. A saga outside a conversation counts as its own session. A dry run makes
-only reads, and simulates effects. A ``once_per`` duplicate returns the earlier call's result, and has no effect.
+Limits, ownership and taint span a session. A saga outside a conversation counts as its own session. A ``once_per``
+duplicate returns the earlier call's result, and has no effect.
 
 docs/concepts/policy.md lists the rules.
 """
@@ -19,9 +19,7 @@ docs/concepts/policy.md lists the rules.
 import asyncio
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
-from copy import copy
 from dataclasses import replace
-from typing import Self
 
 from pydantic import BaseModel, JsonValue
 from temporalio import workflow
@@ -48,9 +46,7 @@ from countermand.saga.policy.calls import (
     CallOrigin,
     PolicyVerdict,
     ValidatedCall,
-    is_simulated,
     parse_arguments,
-    simulated_result,
     stored_arguments,
 )
 from countermand.saga.policy.concurrent_calls import OverlappingCall
@@ -88,7 +84,6 @@ class PolicyGuard:
     Attributes:
         verdicts: All verdicts, in order.
         seen: What the session has read so far; ``session_state`` adds what this saga spent.
-        simulated: In a dry run, the calls that count as made; otherwise None.
     """
 
     def __init__(
@@ -102,18 +97,12 @@ class PolicyGuard:
         self.approvals = ApprovalManager(saga.options.approver)
         self.spending = SpendingTracker(policy.limits, earlier.spent)
         self.verdicts: list[PolicyVerdict] = []
-        self.simulated: list[ValidatedCall] | None = None
         # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
         self._follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
         self._open_calls: list[OverlappingCall] = []
         self._reservations = DailyLimitReservations(saga, policy.limits.day, self.spending)
-
-    @property
-    def is_dry_run(self) -> bool:
-        """Whether effects are only simulated."""
-        return self.simulated is not None
 
     def report(self) -> SagaReport:
         """The saga's ledger, with the calls that wait for a person."""
@@ -122,12 +111,6 @@ class PolicyGuard:
     def session_state(self) -> SessionPolicyState:
         """The state for the session's next saga."""
         return self.seen.merged(SessionPolicyState(spent=tuple(self.spending.expenses())))
-
-    def for_dry_run(self) -> Self:
-        """Return a copy of the guard that accepts simulated results. What the copy reads does not taint the saga."""
-        guard = copy(self)
-        guard.simulated = [*(self.simulated or ())]
-        return guard
 
     def follow_release(self, policy: Policy, new_names: Mapping[str, str]) -> None:
         """Keep the saga's rules in force for a later release of its tools.
@@ -152,12 +135,12 @@ class PolicyGuard:
             allowed = self._allowed_tool(tool)
             # An instance of the tool's own model was validated when it was built. Anything else is parsed now.
             if isinstance(args, dict) or not isinstance(args, allowed.args):
-                args = parse_arguments(allowed.args, given, dry_run=self.is_dry_run)
+                args = parse_arguments(allowed.args, given)
             call = ValidatedCall(allowed, stored_arguments(args), caller)
 
             if self.policy.check_ownership:
                 self._check_ids_were_returned(call)
-                await check_owner(call, self.saga, self.seen.owned, dry_run=self.is_dry_run)
+                await check_owner(call, self.saga, self.seen.owned)
 
             call = await self._with_action(call)
             # A repeated call costs nothing and needs no approval, so it needs no price either.
@@ -165,9 +148,8 @@ class PolicyGuard:
                 return call
 
             call = await self._with_price(call)
-            is_shown_to_person = self.is_dry_run or self._approval_rule(call) is not None
             # A ``restorable`` tool can read the values that its call would overwrite.
-            if call.tool.is_restorable and is_shown_to_person:
+            if call.tool.is_restorable and self._approval_rule(call) is not None:
                 return await self._with_current_values(call)
             return call
 
@@ -192,7 +174,6 @@ class PolicyGuard:
         """The tools whose calls count for ``all_or_none``."""
         # This saga may be finishing the run of an earlier saga that stopped after its pivot. That saga's calls count.
         in_effect = set(self.spending.inherited.tools)
-        in_effect.update(call.tool.name for call in self.simulated or ())
         for group in self.policy.all_or_none:
             in_effect.update(tool for tool in group if self.spending.steps(tool))
         return in_effect
@@ -378,13 +359,6 @@ class PolicyGuard:
         )
         self.seen = self.seen.merged(learned)
 
-    def simulate(self, call: ValidatedCall, step_no: int) -> JsonValue:
-        """Count a dry run's call as made, and return a made-up result for it."""
-        result = simulated_result(call.tool.result, step_no)
-        self.simulated = [*(self.simulated or ()), call]
-        self.remember(call, result)
-        return result
-
     @contextmanager
     def recording_refusal(
         self, tool: ToolSpec | str, args: JsonValue, caller: CallOrigin, step_no: int | None = None
@@ -460,7 +434,7 @@ class PolicyGuard:
 
         The action is looked up this early because a repeat needs no approval or budget. The step looks it up again.
         """
-        if not call.tool.once_per or self.is_dry_run:
+        if not call.tool.once_per:
             return call
         try:
             earlier = await find_once_per_status(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
@@ -482,15 +456,10 @@ class PolicyGuard:
             return replace(call, price=await call_price(call.tool, call.args, self.saga.options.recovery_time))
         except ToolRefused as error:
             self.saga.check_open()
-            if self.is_dry_run and is_simulated(call.args):
-                # The price depends on the result of a call that was not made.
-                return call
             raise PolicyRefused("price", str(error)) from error
 
     async def _with_current_values(self, call: ValidatedCall) -> ValidatedCall:
         """Add the values that a call would replace, for its approver. If the read fails, the step says so later."""
-        if is_simulated(call.args):
-            return call
         # The call is not a step yet, so the read gets a provisional step, with a key that no call has.
         step = StepId(self.saga.id, execution="", step_no=len(self.saga.steps) + 1)
         context = StepContext(
@@ -526,11 +495,8 @@ class PolicyGuard:
         payments = self._payments(call)
         if must_be_done:
             payments = [step for step in payments if step.forward.outcome is CallOutcome.DONE]
-        if payments:
-            return
-        if any(_pays(planned, call) for planned in self.simulated or ()):
-            return
-        raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
+        if not payments:
+            raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
 
     async def _ask(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> ApprovalOutcome:
         """Request a person's approval of a step, and wait until the request is closed."""
@@ -566,7 +532,7 @@ class PolicyGuard:
         admitted.awaits_approval = False
 
 
-def _pays(payment: SagaStep | ValidatedCall, call: ValidatedCall) -> bool:
+def _pays(payment: SagaStep, call: ValidatedCall) -> bool:
     """Whether ``payment`` is a call of the tool that ``call`` is ``paid_by``, for the same purchase."""
     same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
     return payment.tool.name == call.tool.paid_by and same_purchase

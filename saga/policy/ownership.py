@@ -29,7 +29,7 @@ from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats
-from countermand.saga.policy.calls import ValidatedCall, is_simulated
+from countermand.saga.policy.calls import ValidatedCall
 
 MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
@@ -193,13 +193,13 @@ def field_names(schema: JsonValue) -> Iterator[str]:
             yield from field_names(part)
 
 
-async def check_owner(call: ValidatedCall, saga: SagaExecutor, returned: Iterable[str], *, dry_run: bool) -> None:
+async def check_owner(call: ValidatedCall, saga: SagaExecutor, returned: Iterable[str]) -> None:
     """Ask the application whether the saga's principal owns a call's ids, of the kinds in the tool's ``owns``.
 
     Raises:
         PolicyRefused: The application has not confirmed each of these ids.
     """
-    claimed = _ids_to_confirm(call, dry_run=dry_run)
+    claimed = _ids_to_confirm(call)
     if not claimed:
         return
 
@@ -225,15 +225,9 @@ async def check_owner(call: ValidatedCall, saga: SagaExecutor, returned: Iterabl
         raise UnownedResourceId(f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
 
 
-def _ids_to_confirm(call: ValidatedCall, *, dry_run: bool) -> list[str]:
+def _ids_to_confirm(call: ValidatedCall) -> list[str]:
     """Return the distinct ids of a call that the application decides about, as ``kind/id``."""
     if not call.tool.owner_kinds:
         return []
-    ids: list[str] = []
-    for id_ in dict.fromkeys(used_ids(call.tool, call.args)):
-        kind, _, value = id_.partition("/")
-        # The application can't know an id that a dry run has made up.
-        is_made_up = dry_run and is_simulated(value)
-        if kind in call.tool.owner_kinds and not is_made_up:
-            ids.append(id_)
-    return ids
+    ids = dict.fromkeys(used_ids(call.tool, call.args))
+    return [id_ for id_ in ids if id_.partition("/")[0] in call.tool.owner_kinds]

@@ -33,7 +33,6 @@ from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
 from countermand.saga.policy.calls import AdmittedCall, CallOrigin, ValidatedCall
-from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import PolicyGuard
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
 from countermand.saga.workflows.approval_requests import ClientApprovalGate, refusal_after_answer
@@ -91,10 +90,6 @@ class ApplicationSaga:
         )
         self._guard = PolicyGuard(self._saga, start.policy, served_tools(), start.earlier)
         self._guard.spending.inherited = start.carried
-        self._dry_run: DryRun | None = None
-        if start.dry_run:
-            self._dry_run = DryRun()
-            self._guard = self._guard.for_dry_run()
         self._models = ModelCallLog(self._guard, start.agent)
         self._lease = ClientLease(start.lease, start.holder)
         self._calls = ClientCallTable()
@@ -377,8 +372,6 @@ class ApplicationSaga:
     def _how_it_ended(self) -> TransactionResult:
         """The saga's report, with what the client's next saga, or a repeat of its request, needs to know."""
         report = self._saga.report()
-        if self._dry_run is not None:
-            report = report.model_copy(update={"plan": tuple(self._dry_run.plan)})
         return TransactionResult(
             report=report,
             session=self._guard.session_state(),
@@ -511,7 +504,7 @@ class ApplicationSaga:
         return SagaReply(result=result, error=problem, ended=ended)
 
     async def _run(self, request: CallRequest, state: ClientCallState) -> JsonObject | None:
-        """Return a call's result: an earlier one, a simulated one, or that of a new step."""
+        """Return a call's result: an earlier one, or that of a new step."""
         details = request.details
         self._learn(details.seen)
         if details.new_names or details.policy.ruled_tools:
@@ -531,10 +524,6 @@ class ApplicationSaga:
                 if refusal:
                     raise ToolRefused(refusal)
 
-            state.own_result = await self._simulate(request)
-            if state.own_result is not None:
-                return state.own_result
-
             # A task of its own, so that a later client's request can wait for it too.
             state.running = asyncio.create_task(self._make_step(request))
             return await state.running
@@ -553,18 +542,6 @@ class ApplicationSaga:
         step.adopt(queue=request.details.queue, request=request.id)
         self._calls.steps[request.id] = step
         return state.running
-
-    async def _simulate(self, request: CallRequest) -> JsonObject | None:
-        """Return a made-up result for a call that a dry run skips; None if the call has to be made."""
-        if self._dry_run is None:
-            return None
-        call = await self._prepare(request)
-        approval_rule = self._guard.judge(call) or request.details.ask
-        if not self._dry_run.skips(call, approval_rule):
-            return None
-        result = await self._dry_run.simulate(self._guard, call, approval_rule)
-        # A reply's result has to be an object, and None would mean that the call has to be made.
-        return result if isinstance(result, dict) else {}
 
     async def _make_step(self, request: CallRequest) -> JsonObject | None:
         """Take a call through the guard and the executor, and return its result for the client."""

@@ -55,7 +55,6 @@ class ClientCallState:
         identity: Chosen by the client, from the call's position in its run.
         step: Its latest step. A call that was refused gets another one when it is sent again.
         running: The task that makes that step.
-        own_result: The result of a simulated call, which no step has.
         unanswered: Its request that waits for a pending step.
         approval: Its open request for approval, or one whose decision it has yet to use.
         last_approval: The latest of its requests for approval, also after that was closed.
@@ -65,7 +64,6 @@ class ClientCallState:
     identity: str
     step: SagaStep | None = None
     running: asyncio.Task[JsonObject | None] | None = None
-    own_result: JsonObject | None = None
     unanswered: PendingCallRequest | None = None
     approval: OpenApproval | None = None
     last_approval: OpenApproval | None = None
@@ -74,8 +72,6 @@ class ClientCallState:
     @property
     def result(self) -> JsonObject | None:
         """What a repeat of the call gets; None unless the call is done or queued."""
-        if self.own_result is not None:
-            return self.own_result
         if self.step is None:
             return None
         return result_of(self.step)

@@ -63,7 +63,6 @@ class ApplicationSagaInput(FrozenModel):
         earlier: What the client's earlier transactions did.
         carried: If this saga finishes the run of one that stopped after its pivot, that saga's calls and expenses.
         rollback: What undoes its finished calls.
-        dry_run: Its effects are simulated, and its report has the plan.
         client: The client's number, if the saga starts its clients itself. Each request has it too.
         holder: The token of the client that starts the saga, and so holds its lease.
         traceparent: The W3C trace context of the run that starts the saga.
@@ -79,7 +78,6 @@ class ApplicationSagaInput(FrozenModel):
     carried: InheritedSpending = Field(default=InheritedSpending(), exclude_if=lambda carried: not carried.calls)
     options: SagaOptions = SagaOptions()
     rollback: RollbackMode = Field(default="on_refusal", exclude_if=lambda rollback: rollback == "on_refusal")
-    dry_run: bool = Field(default=False, exclude_if=not_)
     client: ClientNumber = 0
     holder: LeaseToken = ""
     traceparent: str = Field(default="", exclude_if=not_)

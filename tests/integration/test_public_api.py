@@ -60,7 +60,7 @@ PUBLIC = {
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 UNEXPORTED = """
-    ApprovalRequest BudgetUsage CallOutcome ChatModel CheckReport Conversation DeclaredTool DryRunStep EffectOptions
+    ApprovalRequest BudgetUsage CallOutcome ChatModel CheckReport Conversation DeclaredTool EffectOptions
     ExpectedOutcome FaultOutcome FaultTrial GraphWrapper JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool

@@ -153,7 +153,6 @@ GRAPH_TESTS = (
     "saga/idempotency",
     "saga/locks",
     "saga/pipeline",
-    "saga/policy/test_dry_runs_of_graphs.py",
     "saga/policy/test_limits_hold.py",
     "saga/policy/test_run_trust.py",
     "saga/revocation/test_revocations.py",

@@ -197,21 +197,6 @@ class AnyResultSerializer(ResultSerializer):
         (value,) = serializer.loads_typed((_PACKED, base64.b64decode(encoded)))
         return value
 
-    @override
-    def schema(self) -> JsonObject:
-        schema: JsonObject = {}
-        with suppress(PydanticUserError):
-            schema = self._adapter.json_schema()
-        if "properties" in schema:
-            # The result is an object with known fields, which are recorded as they are.
-            return schema
-
-        # Any other result is recorded in the field ``_WRAPPED``. If its shape is unknown, a dry run makes up a text,
-        # from which the model still learns that the call was planned.
-        has_unknown_shape = schema.get("type", "object") == "object"
-        value: JsonObject = {"type": "string"} if has_unknown_shape else schema
-        return {"type": "object", "properties": {_WRAPPED: value}, "$defs": schema.get("$defs", {})}
-
     def _from_json(self, fields: JsonObject) -> object:
         """Rebuild a value from its recorded fields alone, as the return annotation describes it."""
         return self._adapter.validate_json(json.dumps(_unwrapped(fields)))

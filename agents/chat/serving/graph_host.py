@@ -159,7 +159,7 @@ class GraphHost:
 
         def begin(options: "TransactionOptions") -> Transaction:
             transaction = Transaction(engine, options, lease=lease, resume_within=lease)
-            if self.records_runs and not options.dry_run:
+            if self.records_runs:
                 transaction.recorder = RunRecorder()
             return transaction
 

@@ -9,7 +9,7 @@ activity. A run continues from the checkpoint at which the previous one stopped:
 
 ``GraphRunner`` has what all runs of a graph share in a process. ``_ServedGraphRun`` is one run.
 
-A turn without a ``session`` is a line of a batch, or a dry run.
+A turn without a ``session`` is a line of a batch.
 """
 
 import asyncio
@@ -232,7 +232,7 @@ class _ServedGraphRun:
         store = self._store
         is_last_run = output.waits is None
         if is_last_run and self._turn.session is None and isinstance(store, SqlCheckpointer):
-            # A batch line or a dry run has no next turn, so its thread can be erased. Only our checkpointer does that.
+            # A batch line has no next turn, so its thread can be erased. Only our checkpointer does that.
             await asyncio.to_thread(store.retire, self._thread)
         elif output.is_complete and not self._runner.needs_history:
             await asyncio.to_thread(checkpointer.compact, self._turn.thread.checkpoint)
@@ -275,7 +275,7 @@ class _ServedGraphRun:
         policy = self._turn.graph.policy.renamed(name_index.new_names())
         if wrapping.options.policy and not self._turn.graph.replaces_policy:
             policy = policy.extended(wrapping.options.policy)
-        options = replace(wrapping.options, policy=policy, dry_run=self._turn.dry_run)
+        options = replace(wrapping.options, policy=policy)
         if self._given.has_committed:
             # A check that has let the saga commit must not be repeated.
             options = replace(options, check=None)

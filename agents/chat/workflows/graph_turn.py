@@ -195,7 +195,6 @@ def transaction_of(turn: TurnInput) -> ApplicationSagaInput:
         earlier=turn.session_state.merged(SessionPolicyState(tainted=bool(turn.attachments))),
         options=turn.options,
         rollback=turn.graph.rollback,
-        dry_run=turn.dry_run,
     )
 
 
@@ -448,9 +447,6 @@ class GraphTurn(ApplicationSaga):
 
     def _may_ask(self) -> bool:
         """Whether a person can answer the graph's interrupts. If not, the turn ends."""
-        if self._turns.current.dry_run:
-            self._give_up("the graph asks a person, and a dry run waits for no answer")
-            return False
         if self._start.policy.four_eyes and not self._start.principal.user:
             # Nothing would keep the sender from answering their own run's interrupt.
             self._give_up("the policy needs an approver other than the user, but the user is unknown")
@@ -533,7 +529,6 @@ class GraphTurn(ApplicationSaga):
             turn=turn.turn,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
-            plan=tuple(self._dry_run.plan if self._dry_run else ()),
             usage=self._models.usage,
             session_state=session_state,
             thread=thread,

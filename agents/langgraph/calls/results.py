@@ -8,7 +8,6 @@ A tool that ``runs_on_worker`` always has its result from the record.
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import cast
 
 from langchain_core.messages import ToolMessage
@@ -16,7 +15,7 @@ from langchain_core.tools import ToolException
 
 from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult
 from countermand.agents.langgraph.internals import is_pause
-from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
@@ -32,13 +31,10 @@ _RESULT_LOST = "The call has succeeded, but its response was lost. Do not repeat
 """What a model reads in place of a lost result. The object that was found may have text that it must not trust."""
 
 
-def restored(invocation: ToolInvocation, recorded: JsonObject, *, dry_run: bool, by_model: bool) -> object:
+def restored(invocation: ToolInvocation, recorded: JsonObject, *, by_model: bool) -> object:
     """A call's result from its record, for a call whose code has not run in this process. Raises ``ToolError``."""
     definition = invocation.tool.definition
     call_id = invocation.call_id
-    # A dry run makes up the result of each call.
-    if dry_run:
-        return _simulated(invocation, recorded)
     if definition.tool.outbox:
         # A queued call has not run yet, and so has no result of the tool's own type.
         return _as_content(invocation, recorded if call_id else Queued())
@@ -130,17 +126,6 @@ def _text_of_refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, err
     if attempt.refused:
         return text_of(attempt.refused[0])
     return error
-
-
-def _simulated(invocation: ToolInvocation, recorded: JsonObject) -> object:
-    """The result of a dry run's call. Plain code gets the tool's own type, if that accepts made-up values."""
-    if _returns_pair(invocation):
-        return recorded, None
-    if not invocation.call_id:
-        definition = invocation.tool.definition
-        with suppress(ToolError, ValueError):
-            return definition.results.restore(load(definition.tool.result, recorded))
-    return as_plain(UntypedResult.model_validate(recorded))
 
 
 def _returns_pair(invocation: ToolInvocation) -> bool:

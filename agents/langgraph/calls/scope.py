@@ -36,7 +36,7 @@ from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject
-from countermand.saga.policy.calls import describe_invalid_arguments, is_simulated
+from countermand.saga.policy.calls import describe_invalid_arguments
 from countermand.saga.policy.taint import untrusted_values
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.result_serialization import as_json
@@ -254,8 +254,7 @@ class CallScope:
         if self.counts_as_read(name):
             return
 
-        # In a dry run, the tool would have its real effect.
-        refuses_undeclared = any(options.undeclared == "refuse" or options.dry_run for options in self._all_options())
+        refuses_undeclared = any(options.undeclared == "refuse" for options in self._all_options())
         if refuses_undeclared or _is_excluded(name, policy):
             self._stop(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
@@ -283,13 +282,11 @@ class CallScope:
         args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
         (task or self.block).show_messages(transaction)
 
-        # In a dry run, a provider would know nothing of the made-up results of earlier steps.
-        uses_made_up_value = transaction.options.dry_run and is_simulated(args)
         is_inner = task is not None and task.composite_call_of(invocation) is not None
         if tool.effect is not EffectKind.READ:
             record_possible_effect()
         step = None
-        if uses_made_up_value or is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+        if is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
         elif tool.trust.untrusted_output:
             # A pause would start the saga, to keep the taint. Its principal can be read only here, within a task.

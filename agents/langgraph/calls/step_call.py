@@ -277,9 +277,7 @@ class StepCall:
             # The code has run in this process, so the caller gets the original object, and not a copy from its record.
             return attempt.returned[0]
         try:
-            return results.restored(
-                self._invocation, reply.result, dry_run=transaction.options.dry_run, by_model=self._by_model
-            )
+            return results.restored(self._invocation, reply.result, by_model=self._by_model)
         except ToolError as error:
             # The call had its effect. A graph that handles this error would take it for failed, and make another.
             transaction.fail(error)
@@ -295,8 +293,6 @@ class StepCall:
         """The call's outcome, for the run's progress events."""
         if self._reply.result is None:
             return "failed"
-        if self._transaction.options.dry_run:
-            return "planned"
         return "queued" if self._tool.outbox else "done"
 
     def _stop_run(self, state: SagaState) -> None:
@@ -352,8 +348,8 @@ class StepCall:
     def _queued_locks(self) -> tuple[str, ...]:
         """The names of the locks for which the call waits in this process, before it goes to the saga."""
         transaction = self._transaction
-        # A repeat of a call that is done only fetches its result, and a dry run only simulates the call.
-        if not self._tool.locks or self._record.done or transaction.options.dry_run:
+        # A repeat of a call that is done only fetches its result.
+        if not self._tool.locks or self._record.done:
             return ()
         if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
             # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock tables can see.
@@ -372,7 +368,7 @@ class StepCall:
             raise NoTransaction(self._tool.name)
 
         invocation = self._with_edits()
-        args = recorded_arguments(invocation, dry_run=transaction.options.dry_run)
+        args = recorded_arguments(invocation)
         if invocation is not self._invocation:
             record.record_edit(record.fingerprint)
             record.record_arguments(without_defaults(self._tool, args), describe_call(self._tool.name, args))
@@ -455,9 +451,8 @@ class StepCall:
         served_by = await self._served_by()
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served and served_by)
-        # Only a model guesses ids, and only a dry run has to make up a result.
+        # Only a model guesses ids.
         tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
-        result_schema = definition.results.schema() if transaction.options.dry_run else None
         # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
         may_repeat_residual = transaction.residual_effects.may_be_repeated_by(self._tool)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
@@ -467,7 +462,7 @@ class StepCall:
 
         return CallDetails(
             identity=self._record.identity,
-            tool=describe(tool, result_schema),
+            tool=describe(tool),
             queue=None if runs_on_any_worker else engine.own_queue,
             environment=tuple(engine.environment.items()),
             traceparent=traceparent_of(transaction.span),

@@ -68,8 +68,8 @@ def needs_check(transaction: Transaction, *, is_own: bool) -> bool:
         is_own: Whether the transaction ends with the run. A block around the run may still complete its work.
     """
     call_log = transaction.call_log
-    if transaction.options.dry_run or transaction.next_deadline():
-        # The check would look for effects that a dry run has not had, or that a later message may add.
+    if transaction.next_deadline():
+        # The check would look for effects that a later message may add.
         return False
     if transaction.state.failure or transaction.saga_client.ended or call_log.requested_outcome.abort_reason:
         # The saga does not commit in any case.

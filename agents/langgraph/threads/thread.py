@@ -226,20 +226,6 @@ class GraphThread:
         """The thread's checkpointer."""
         return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
 
-    def read_only(self) -> dict[str, object]:
-        """The ``configurable`` of a run that starts from this thread's state, and writes nothing to it."""
-
-        def drop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
-            return config
-
-        async def adrop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
-            return config
-
-        # A copy has all the ways in which a saver reads, such as its serializer and its connections.
-        saver = copy(self.saver)
-        vars(saver).update(put=drop, put_writes=drop, aput=adrop, aput_writes=adrop)
-        return {CHECKPOINTER: saver}
-
     async def origin(self, caller: WaitingCaller) -> StartingCheckpoint | None:
         """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
         edits: list[CheckpointTuple] = []

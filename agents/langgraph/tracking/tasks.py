@@ -542,8 +542,6 @@ class TaskTracker(GraphCallbackHandler):
         number = subgraph_number(task_id)
         if number is None:
             # The graph was invoked with a thread of its own. LangGraph gives it no number, so it is counted here.
-            if self._transaction.options.dry_run:
-                self._stop("a dry run can't run a graph with a thread of its own, which would remember it")
             name = f"{DETACHED}{outer.detached}"
             outer.detached += 1
         else:

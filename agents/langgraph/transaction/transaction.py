@@ -263,7 +263,7 @@ class Transaction:
     def next_deadline(self) -> datetime | None:
         """Return until when ``keep_open`` would hold the saga open if its run ended now; None if the saga would end."""
         keep_open = self.options.keep_open
-        if keep_open is None or self.options.dry_run:
+        if keep_open is None:
             return None
         if self.call_log.requested_outcome.is_requested:
             return None
@@ -289,8 +289,6 @@ class Transaction:
             IdempotencyError: The key was used for another request.
             SagaRolledBack: The first request has left something in effect, or was revoked.
         """
-        if self.options.dry_run:
-            raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
         if self.options.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
 
@@ -359,8 +357,7 @@ class Transaction:
         # budgets, where the first model call starts it.
         is_continued = self.saga_client.started and not self.options.budgets
         can_be_found_again = self.threads or self.served or is_continued
-        stays_open = self.options.keep_open and not self.options.dry_run
-        if stays_open and not can_be_found_again:
+        if self.options.keep_open and not can_be_found_again:
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
@@ -423,7 +420,6 @@ class Transaction:
                 earlier=self.earlier,
                 carried=self.inherited_spending,
                 rollback=self.options.rollback,
-                dry_run=self.options.dry_run,
                 traceparent=traceparent_of(self.span),
             )
         self.check_principal(principal)

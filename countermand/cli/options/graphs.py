@@ -14,7 +14,6 @@ sagas of the user's own graph run on its application's task queue, and the other
 """
 
 import shlex
-import uuid
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -165,9 +164,7 @@ def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]
     return values
 
 
-def load_selected_graph(
-    graph: str | None, team: str | None = None, *, leave_to_workers: bool = False, private: bool = False
-) -> SelectedGraph:
+def load_selected_graph(graph: str | None, team: str | None = None, *, leave_to_workers: bool = False) -> SelectedGraph:
     """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
     Without a name it is the graph of a toolset, which every worker serves.
@@ -176,7 +173,6 @@ def load_selected_graph(
         graph: The option ``--graph``.
         team: The option ``--team``.
         leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
-        private: Serve it apart from the application, so that it continues none of its stalled turns and batches.
     """
     sagas, loaded, name = choose_graph(graph, team)
 
@@ -190,15 +186,6 @@ def load_selected_graph(
     workers_have_graph = not team and not sagas.settings.embedded
     if leave_to_workers and workers_have_graph:
         return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
-
-    if private and team:
-        # Its sagas and tools need the workers of the settings, which private servers would not have. But under a new
-        # name, the team has a task queue on which no run waits.
-        name = f"{name}-{uuid.uuid4().hex[:8]}"
-    elif private:
-        from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
-
-        at_exit.enter_context(isolated(sagas))
 
     def start() -> None:
         at_exit.callback(sagas.close)

@@ -1,6 +1,5 @@
 """The handlers for the page's actions: messages, edits, approvals, residuals, batches and simulated faults."""
 
-from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Field, JsonValue, StrictBool, StringConstraints
@@ -18,7 +17,7 @@ from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals_client import decide
 from countermand.saga.recovery.saga_reader import read_report
-from countermand.servers.access.users import GRANTS, MESSAGE_COST, NotFound, Permission, RequestDenied
+from countermand.servers.access.users import GRANTS, NotFound, Permission, RequestDenied
 from countermand.servers.web import sessions, uploads
 from countermand.servers.web.endpoints import BatchRefInput, Name, OwnedResourceInput, SagaRefInput, WorkflowId, key_of
 from countermand.servers.web.live_topics import TopicState
@@ -145,14 +144,6 @@ def check_may_revoke(call: RequestContext, graph: ServedGraph) -> None:
     """Raise ``RequestDenied`` unless the user may revoke."""
     if not may_revoke(call, graph):
         raise RequestDenied("this would undo an order that was placed, which only an operator can do here")
-
-
-async def plan(call: RequestContext, given: UserTextInput) -> JsonValue:
-    """Preview a request: return the steps that it would run, with their prices and undos."""
-    call.site.access.quotas.spend(call.user, MESSAGE_COST)
-    chat = replace(call.site.template, tenant=call.user.tenant)
-    result = await chat.plan(given.text, by=call.user.name)
-    return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 
 
 async def stop(call: RequestContext, given: SagaRefInput) -> JsonValue:

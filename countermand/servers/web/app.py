@@ -113,8 +113,6 @@ async def _me(call: RequestContext, _given: NoInput) -> JsonValue:
         "tools": [*writes],
         "answers": Permission.CHAT in permissions and site.users_answer,
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
-        # A preview runs a request as if it were confirmed. That needs a ``TurnContext``, as ``takes_model`` does.
-        "plans": graph.takes_model,
         "examples": [*toolset.examples],
     }
 
@@ -127,7 +125,6 @@ ENDPOINTS = (
     guarded("POST /api/say", Permission.CHAT, actions.SendMessageInput, actions.say),
     guarded("POST /api/edit/check", Permission.CHAT, actions.TurnRefInput, actions.preview_edit),
     guarded("POST /api/edit", Permission.CHAT, actions.EditMessageInput, actions.edit),
-    guarded("POST /api/plan", Permission.CHAT, actions.UserTextInput, actions.plan),
     guarded("POST /api/stop", Permission.STOP, SagaRefInput, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.ApprovalInput, actions.approve),
     guarded("POST /api/answers", Permission.CHAT, actions.ApprovalInput, actions.answer),

@@ -158,11 +158,6 @@ def test_arguments_that_are_not_utf_8_are_rejected_with_the_options_name(
     )  # fmt: skip
 
 
-def test_a_dry_run_refuses_a_session(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["chat", "--dry-run", "--session", "trip", "-m", "hello"]) == 2
-    assert capsys.readouterr().err.endswith(": omit --session\n")
-
-
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [

@@ -439,7 +439,6 @@ _TRANSACTION = [
         "transaction.keep_open", MOMENT, "tool:a", is_undone_later, has_threads=True, raises=(*INNER_BLOCK, "block")
     ),
     of_effect("transaction.idempotency_key", "order-", twice, calls("a"), raises=INNER_BLOCK),
-    of_effect("transaction.dry_run", True, "tool:a, catalog:b", calls("b"), raises=INNER_BLOCK),
 ]
 
 CASES = [*_EXECUTION, *_GUARANTEES, *_TRUST, *_MONITORING, *_COST, *_KEYWORDS, *_DECORATORS, *_WRAP, *_TRANSACTION]

@@ -79,14 +79,6 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     assert (stopped.code, booked(tmp_path)) == (128 + signal.SIGINT, ["flight"])
     assert "is paused, and starts no more lines" in stopped.err
 
-    (tmp_path / "more.csv").write_text("what;who\n" + "taxi;Ada\n" * 7)
-    planned = await commands.run("batch", "run", "more.csv", "--prompt", "{what}", "--dry-run", "--json")
-    *sample, summary = map(json.loads, planned.out.splitlines())
-    assert [(line["number"], line["plan"][0]["tool"]) for line in sample] == [(2, "book"), (5, "book"), (8, "book")]
-    # Nor has it continued the batch that was stopped.
-    assert (planned.code, summary["requests"], booked(tmp_path)) == (0, 7, ["flight"])
-    assert ((await commands.run("chat", "--dry-run", "-m", "taxi")).code, booked(tmp_path)) == (0, ["flight"])
-
     assert ((await commands.run("batch", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 
@@ -109,15 +101,6 @@ async def test_commands_say_that_a_cancelled_line_needs_a_worker(
 
     project.rename(tmp_path / "langgraph.json")
     assert ((await commands.run("batch", "cancel", batch)).code, booked(tmp_path)) == (3, [])
-
-
-async def test_a_dry_run_estimates_nothing_from_a_line_that_would_wait(commands: Commands, tmp_path: Path) -> None:
-    (tmp_path / "trips.csv").write_text("text\nflight more\n")
-
-    planned = await commands.run("batch", "run", "trips.csv", "--dry-run")
-
-    assert "a dry run waits for no answer" in planned.out
-    assert (planned.code, "No estimate" in planned.out, booked(tmp_path)) == (3, True, [])
 
 
 async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_path: Path) -> None:

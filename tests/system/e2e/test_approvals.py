@@ -102,15 +102,6 @@ async def test_json_contains_the_agent_of_each_step(commands: Commands, embedded
     assert kinds(await embedded_world.state()) == sorted(EFFECTS)
 
 
-async def test_a_dry_run_shows_the_plan_and_does_nothing(commands: Commands, embedded_world: WorldUnderTest) -> None:
-    ran = await commands.run("chat", "--dry-run", "-m", ORDER, "--json")
-
-    plan = json.loads(ran.out)["plan"]
-    assert ran.code == 0
-    assert [line["tool"] for line in plan if line["point_of_no_return"]] == ["send_confirmation"]
-    assert await embedded_world.ledger() == []
-
-
 def test_the_demos_agents_are_shown_with_their_graph(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["agents", "show", "--json"]) == 0
 

@@ -33,7 +33,6 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
     """Commands whose output contains the text, from a message, from storage, or from their arguments."""
     saga = f"{name}/t1"
     yield "chat", "--session", name, "--model", model, "-m", HOSTILE
-    yield "chat", "--dry-run", "--model", spoken, "-m", HOSTILE
     for more in ((), ("--json",)):
         yield "chat", "--model", spoken, "-m", HOSTILE, *more
         yield "saga", "show", saga, *more

@@ -4,11 +4,9 @@ import asyncio
 import re
 import sys
 import threading
-from collections import Counter
 from collections.abc import AsyncGenerator, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass
-from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -25,7 +23,6 @@ from countermand.agents.batch.batch_file import (
     ParsedBatchFile,
     read_batch,
 )
-from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import read_failures, read_line, read_report
 from countermand.agents.batch.snapshot import BatchNotFound, BatchSnapshot, read_snapshot, read_start_state
 from countermand.agents.batch.state import (
@@ -37,9 +34,7 @@ from countermand.agents.batch.state import (
     outcomes_to_retry,
     status_of,
 )
-from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
-from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.cli.commands.batch.report import (
     MAX_REASONS,
@@ -51,7 +46,6 @@ from countermand.cli.commands.batch.report import (
     resume_command,
     status_line,
 )
-from countermand.cli.commands.chat.display import NOTHING_DONE, plan_table
 from countermand.cli.options.graphs import (
     GraphChoice,
     SelectedGraph,
@@ -79,8 +73,6 @@ from countermand.cli.terminal.interruption import exit_requested, read_input
 from countermand.runtime.client import options_of
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.model_budgets import ModelUsage
-from countermand.saga.model.policy import in_major_units
 from countermand.saga.model.types import JsonObject, Principal
 
 batch_commands = App(name="batch")
@@ -171,9 +163,6 @@ async def run(
     encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
     again: Annotated[bool, Parameter(help="Run lines again that another batch has already executed.")] = False,
     strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
-    dry_run: Annotated[
-        bool, Parameter(help="Only plan a sample, with the real model and simulated effects, and estimate the cost.")
-    ] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
@@ -185,8 +174,7 @@ async def run(
     """
     given_settings = options.as_settings()
     templates = each_line.as_templates()
-    # Serving a graph also continues its stalled batches, with real effects. A dry run must not do that.
-    selected = load_selected_graph(graph, team, private=dry_run)
+    selected = load_selected_graph(graph, team)
     chosen = selected.choose_model(model)
 
     with _showing_progress(f"checking {file}"):
@@ -194,11 +182,6 @@ async def run(
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
-
-    if dry_run:
-        selected.start()
-        code = await plan_sample(selected, chosen, read.lines, as_json=json_output)
-        return _counting_invalid_lines(code, read)
 
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     batches.check_batch_id(name)
@@ -234,12 +217,7 @@ async def run(
 
     if read.bad and not json_output:
         stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
-    return _counting_invalid_lines(code, read)
-
-
-def _counting_invalid_lines(code: int, batch: ParsedBatchFile) -> int:
-    """Return the exit code of a batch's sagas, or that for invalid input if the file has bad lines and it is worse."""
-    return worst([code, USAGE]) if batch.bad else code
+    return worst([code, USAGE]) if read.bad else code
 
 
 @batch_commands.command
@@ -598,89 +576,3 @@ def _stop_after(given: str | None) -> FailureThreshold | None:
         if 0 < percent <= 100:  # noqa: PLR2004 - percent
             return FailureThreshold(percent=percent)
     raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)
-
-
-# ``countermand batch run --dry-run``: plan a sample of a batch, and estimate the cost of all of it.
-
-
-async def plan_sample(selected: SelectedGraph, model: str, lines: Sequence[BatchLine], *, as_json: bool) -> int:
-    """Show the plans of the first, the middle and the last line, and the estimate; returns the exit code."""
-    results: list[TurnResult] = []
-    async with temporal_client(selected.settings) as client:
-        for index in sorted({0, len(lines) // 2, len(lines) - 1}):
-            line = lines[index]
-            chat = ChatClient(
-                client=client,
-                task_queue=selected.task_queue,
-                session="dry-run",
-                model=line.model or model,
-                graph=selected.graph,
-                options=options_of(selected.settings),
-            )
-            result = await chat.plan(
-                line.text, by=line.user or local_user(), configurable=line.configurable, context=line.context
-            )
-            results.append(result)
-            _show_plan(line, result, as_json=as_json)
-
-    code = worst([exit_code_of(result.saga.state) for result in results])
-    # A sample that has failed has stopped early, so an estimate from it would be too low.
-    costs = _estimate(results, len(lines)) if code == COMMITTED else None
-    if as_json:
-        print_json({"requests": len(lines), "planned": len(results), "estimate": costs})
-    elif costs is None:
-        stdout().print(f"{counted(len(lines), 'request')}. No estimate: a sample has failed.\n{NOTHING_DONE}")
-    else:
-        basis = f"{counted(len(lines), 'request')}. If they cost on average as much as the {len(results)} above:"
-        parts = ("  " + one_line(f"{name}: {cost}") for name, cost in costs.items())
-        stdout().print(basis, *parts, NOTHING_DONE, sep="\n", soft_wrap=True)
-    return code
-
-
-def _show_plan(line: BatchLine, result: TurnResult, *, as_json: bool) -> None:
-    if as_json:
-        fields = result.model_dump(mode="json", include={"plan", "usage", "saga"})
-        print_json({"number": line.number, "id": line.id, "text": line.text, **fields})
-        return
-    stdout().print(one_line(f"line {line.number}: {line.text}"), style="bold", soft_wrap=True)
-    if result.plan:
-        stdout().print(plan_table(result.plan))
-    if cause := result.saga.cause:
-        stdout().print(one_line(f"it would fail: {cause.message}"), style="yellow", soft_wrap=True)
-    elif not result.plan:
-        stdout().print(one_line(f"no step: {result.text}"), soft_wrap=True)
-
-
-def _estimate(sample: Sequence[TurnResult], requests: int) -> JsonObject:
-    """Estimate, in words, what each model and the steps would cost if all requests were like the sample."""
-    usage_by_model: dict[str, ModelUsage] = {}
-    price_by_currency = Counter[str]()
-    for result in sample:
-        for model, usage in result.usage.items():
-            usage_by_model[model] = usage_by_model.get(model, ModelUsage()).plus(usage)
-        for step in result.plan:
-            if step.price:
-                price_by_currency[step.price.currency] += step.price.amount
-
-    factor = Decimal(requests) / len(sample)
-    estimate: JsonObject = {f"model {model}": _scaled_usage(usage, factor) for model, usage in usage_by_model.items()}
-    if not estimate:
-        estimate["models"] = "no call was seen"
-
-    amounts = [in_major_units(round(amount * factor), currency) for currency, amount in price_by_currency.items()]
-    if amounts:
-        estimate["steps"] = f"about {' and '.join(amounts)}, by the prices that tools declare"
-    else:
-        estimate["steps"] = "no tool has declared a price"
-    return estimate
-
-
-def _scaled_usage(usage: ModelUsage, factor: Decimal) -> str:
-    """Describe a model's usage multiplied by a factor: its calls, its tokens and its cost."""
-    calls = round(usage.requests * factor)
-    tokens = round((usage.input_tokens + usage.output_tokens) * factor)
-    shown_tokens = f"{tokens:,}" if tokens else "uncounted"
-    cost = "price unknown"
-    if usage.cost:
-        cost = str(usage.cost.model_copy(update={"amount": usage.cost.amount * factor}))
-    return f"about {counted(calls, 'call')}, {shown_tokens} tokens, {cost}"

@@ -56,17 +56,13 @@ def chat(
     team: TeamChoice = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
-    dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
     name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else session
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
-    if dry_run and session is not None:
-        raise CommandError("--dry-run plans each message by itself, outside any session: omit --session", USAGE)
-    # Serving a graph also continues its stalled work, with real effects. A dry run must not do that.
-    selected = load_selected_graph(graph, team, private=dry_run).configured(configurable)
+    selected = load_selected_graph(graph, team).configured(configurable)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = selected.choose_model(model) if model or session is None else None
 
@@ -88,7 +84,6 @@ def chat(
                 settings=selected.settings,
                 yes=yes,
                 as_json=json_output,
-                dry_run=dry_run,
             )
             if unfinished is not None:
                 terminal.finish_from(unfinished)

@@ -1,6 +1,5 @@
-"""What a chat shows of its saga: running steps, requests for approval, and the plan of a dry run."""
+"""What a chat shows of its saga: running steps, requests for approval, and revocations."""
 
-from collections.abc import Iterable
 from typing import Self
 
 from markdown_it import MarkdownIt
@@ -12,14 +11,12 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.cli.terminal.console import one_line, visible
 from countermand.cli.terminal.interruption import exit_requested, read_input
-from countermand.saga.model.conflicts import in_words
 from countermand.saga.model.exception_formatting import as_time, as_title
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, DryRunStep, SagaReport, SagaState
+from countermand.saga.model.reports import ApprovalRequest, CompensationStatus, SagaReport, SagaState
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.saga.revocation.preview import ExpectedOutcome, SagaPreview
 
@@ -36,8 +33,6 @@ _UNDOS = {
     CompensationStatus.NOOP: ("nothing to undo", "cyan"),
     CompensationStatus.FAILED: ("UNDO FAILED", "bold red"),
 }
-
-NOTHING_DONE = "Dry run: nothing was done."
 
 
 def show_answer(console: Console, text: str) -> None:
@@ -275,30 +270,3 @@ def _money_of(order: SagaPreview) -> str:
 
 def _refer_to_operator(console: Console, command: str) -> None:
     console.print(f"An operator can see why: {command}", style="dim", soft_wrap=True)
-
-
-# ``countermand chat --dry-run``: show the steps that the agents would take, with prices and undos.
-
-
-def show_plan(console: Console, result: TurnResult) -> None:
-    """Show the plan, or the agents' answer if they would do nothing."""
-    if not result.plan:
-        console.print(result.text)
-        return
-    console.print(plan_table(result.plan))
-    console.print(NOTHING_DONE)
-
-
-def plan_table(plan: Iterable[DryRunStep]) -> Table:
-    """The planned steps, with the point after which nothing can be undone."""
-    table = Table("step", "agent", "call", "price", "undo", "approval")
-    for line in plan:
-        if line.point_of_no_return:
-            table.add_section()
-            table.add_row("", "", "— the steps below can't be undone —", "", "", "")
-        args = ", ".join(f"{name}={value}" for name, value in line.args.items())
-        call = f"{line.tool}({args})"
-        if line.current:
-            call += f"\nnow: {in_words(line.current)}"
-        table.add_row(str(line.no), line.agent, call, str(line.price or ""), line.undo, line.asks or "")
-    return table

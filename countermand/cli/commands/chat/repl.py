@@ -31,14 +31,12 @@ from countermand.agents.chat.client import (
 from countermand.agents.chat.session_state import MAX_TEXT, AcceptedTurn, SendMessageRequest
 from countermand.agents.chat.turn_io import TurnResult, describe_later_outcome
 from countermand.cli.commands.chat.display import (
-    NOTHING_DONE,
     LiveStepDisplay,
     ask,
     ask_to_undo_order,
     describe,
     how_to_grant,
     show_answer,
-    show_plan,
     show_undo_preview,
     show_undo_result,
 )
@@ -100,7 +98,6 @@ class ChatTerminal:
         settings: Locate the key that signs approvals.
         yes: Every message is confirmed in advance.
         as_json: Print JSON, and never prompt for an approval.
-        dry_run: Only plan each turn.
     """
 
     def __init__(
@@ -112,7 +109,6 @@ class ChatTerminal:
         settings: Settings,
         yes: bool,
         as_json: bool,
-        dry_run: bool,
     ) -> None:
         self._runner = runner
         self._settings = settings
@@ -121,7 +117,6 @@ class ChatTerminal:
         self._console = stderr()
         self._yes = yes
         self._as_json = as_json
-        self._dry_run = dry_run
         self._can_ask = sys.stdin.isatty() and not as_json
 
         # For the next message.
@@ -243,7 +238,7 @@ class ChatTerminal:
                 )
                 return NO_EFFECT
 
-            is_confirmed = not self._dry_run and (self._yes or ask_to_undo_order(self._console))
+            is_confirmed = self._yes or ask_to_undo_order(self._console)
             if not is_confirmed:
                 # Discard the preview, whose job would otherwise keep waiting for a confirmation.
                 run_in(self._runner, stop_revoke(client, found.id))
@@ -274,10 +269,7 @@ class ChatTerminal:
             if message.text != text:
                 # ``SendMessageRequest`` masks secrets in its text.
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
-            if self._dry_run:
-                result = run_in(self._runner, self._chat.plan(message.text, by=message.by, attachments=files))
-            else:
-                result = self._run_turn(message)
+            result = self._run_turn(message)
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
         except (SessionBusy, SessionClosed, ToolNotServed, TurnTerminated) as error:
@@ -290,10 +282,7 @@ class ChatTerminal:
         """Print a turn's result, and return its exit code."""
         if self._as_json:
             fields = result.model_dump(mode="json", exclude={"messages", "session_state", "no_effect"})
-            text = NOTHING_DONE if result.plan else result.text
-            print_json({"text": text, "ending": result.ending, **fields})
-        elif self._dry_run:
-            show_plan(stdout(), result)
+            print_json({"text": result.text, "ending": result.ending, **fields})
         else:
             self._show_refused(result.verdicts)
             show_answer(stdout(), result.text)
@@ -305,8 +294,7 @@ class ChatTerminal:
             self._open_saga = result.saga.id
             return OPEN
         self._open_saga = None
-        # A dry run never has an effect, so its turn's outcome would report "no effect" even if its plan is fine.
-        return exit_code_of(result.saga.state if self._dry_run else result.ending)
+        return exit_code_of(result.ending)
 
     def _run_turn(self, message: SendMessageRequest | AcceptedTurn) -> TurnResult:
         """Run a new message's turn, or watch a turn that has begun, and prompt for each approval that it needs."""

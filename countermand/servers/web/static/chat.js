@@ -5,14 +5,13 @@ import { act, app, go, may, newId } from "./app.js";
 import { elements, h, icon } from "./dom.js";
 import { branch, editButton, editForm, isEdited, remains } from "./edit.js";
 import { isRevocable, revokeButton } from "./revocations.js";
-import { planned } from "./plan.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
 import { spoken, summary, track } from "./track.js";
 import { badge, moment, stateOf, title } from "./words.js";
 
-// What this window has sent and the conversation does not show yet, and a plan that was only made.
-const local = { session: "", sent: null, plan: null, planning: false };
+// What this window has sent and the conversation does not show yet.
+const local = { session: "", sent: null };
 
 export const chat = {
   title: (id) => (id ? "Chat" : "New chat"),
@@ -21,7 +20,7 @@ export const chat = {
 };
 
 function conversation(id) {
-  if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null, plan: null });
+  if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null });
   const table = data.get(`session:${id}`) ?? {};
   const all = Object.entries(table)
     .filter(([key]) => key.startsWith("turn/"))
@@ -32,7 +31,7 @@ function conversation(id) {
   const running = turns.find((saga) => saga.running);
   const newest = running ?? turns.at(-1);
   document.getElementById("status").textContent = newest ? spoken(newest) : "";
-  const fresh = !turns.length && !local.sent && !local.plan && !local.planning;
+  const fresh = !turns.length && !local.sent;
   const own = may("chat") && (!turns.length || turns[0].by === app.me.name);
   const editable = own && !running && !local.sent && !table.closed;
   return [
@@ -51,8 +50,6 @@ function conversation(id) {
             ? h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text))
             : own && newest && !running && !turns.some((saga) => isEdited(saga)) && suggestedReply(id, newest),
         ),
-    local.planning && h("p", { class: "soft", "data-key": "planning" }, "Planning …"),
-    local.plan && planView(local.plan),
     table.closed
       ? h("p", { class: "soft" }, "This conversation is closed. ", h("a", { href: "/chat" }, "Start a new one"))
       : own
@@ -172,33 +169,6 @@ function sagaCard(saga) {
   );
 }
 
-function planView(plan) {
-  return h(
-    "section",
-    { class: "card plan", "data-key": "plan" },
-    h("header", null, h("span", { class: "badge calm" }, "Plan"), h("span", { class: "soft" }, "Nothing was done.")),
-    !plan.plan.length && h("p", { class: "answer" }, plan.text),
-    planned(plan.plan),
-    h(
-      "div",
-      { class: "controls" },
-      h(
-        "button",
-        {
-          type: "button",
-          onclick: () => {
-            local.plan = null;
-            app.refresh();
-          },
-        },
-        "Discard",
-      ),
-      plan.plan.length > 0 &&
-        h("button", { type: "button", class: "main", onclick: () => say(plan.session, plan.said) }, "Send it"),
-    ),
-  );
-}
-
 function composer(id, running) {
   const send = (event) => {
     event.preventDefault();
@@ -206,13 +176,12 @@ function composer(id, running) {
     const text = box.value.trim();
     if (!text) return;
     box.value = "";
-    if (event.submitter?.name === "plan") makePlan(id, text);
-    else say(id, text);
+    say(id, text);
   };
   const enter = (event) => {
     if (event.key === "Enter" && !event.shiftKey && !event.isComposing) {
       event.preventDefault();
-      event.target.form.requestSubmit(event.target.form.elements.send);
+      event.target.form.requestSubmit();
     }
   };
   return h(
@@ -230,9 +199,7 @@ function composer(id, running) {
       "div",
       { class: "controls" },
       running?.state === "open" && stopButton(running),
-      app.me.plans &&
-        h("button", { name: "plan", "data-key": "plan", title: "Show the steps without running them" }, "Plan only"),
-      h("button", { name: "send", class: "main", "data-key": "send" }, "Send"),
+      h("button", { class: "main", "data-key": "send" }, "Send"),
     ),
   );
 }
@@ -240,7 +207,7 @@ function composer(id, running) {
 async function say(id, text) {
   const session = id ?? newId("chat");
   if (!id) go(`/chat/${session}`);
-  Object.assign(local, { session, plan: null, sent: { text } });
+  Object.assign(local, { session, sent: { text } });
   app.refresh();
   const ticket = await act("say", { session, text }, newId("turn"));
   if (ticket) local.sent = { text, saga: ticket.saga_id };
@@ -248,17 +215,6 @@ async function say(id, text) {
     local.sent = null;
     document.querySelector(".composer textarea").value = text;
   }
-  app.refresh();
-  scrollToEnd();
-}
-
-async function makePlan(id, said) {
-  const session = id ?? newId("chat");
-  if (!id) go(`/chat/${session}`);
-  Object.assign(local, { session, plan: null, planning: true });
-  app.refresh();
-  const plan = await act("plan", { text: said });
-  Object.assign(local, { planning: false, plan: plan && { ...plan, said, session } });
   app.refresh();
   scrollToEnd();
 }

@@ -76,7 +76,6 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/say", {"session": session, "text": "hi"}, OWNER),
         ("POST /api/edit/check", {"session": session, "turn": 1}, OWNER),
         ("POST /api/edit", {"session": session, "turn": 1, "newest": 1, "text": "hi"}, OWNER),
-        ("POST /api/plan", {"text": "hello"}, callers("customer operator", "own other foreign")),
         ("POST /api/stop", {"saga": saga}, OWNER | OPERATORS),
         ("POST /api/stop", {"saga": session}, frozenset()),
         ("POST /api/stop", {"saga": f"batch/{batch}"}, frozenset()),
@@ -265,7 +264,7 @@ async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
     for other in ('prefs={"a": 1, "b": [2]}', "a b=c d", 'quote="', "=;;"):
         answer = await shop.http.get("/api/me", headers={"cookie": f"{other}; countermand={session}"})
         assert answer.json()["name"] == "ada"
-    assert (await shop.post("/api/plan", {"text": "a" * 2**20})).status_code == 413
+    assert (await shop.post("/api/say", {"session": "large", "text": "a" * 2**20})).status_code == 413
 
     async with with_policy(served, Policy(), access_for(shop.tenant, per_minute=1)) as tight:
         order = ("viewer-own", "viewer-own", "viewer-other")

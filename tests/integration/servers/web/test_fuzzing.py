@@ -45,7 +45,6 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         "/api/say": [{"session": session, "text": "hi"}],
         "/api/edit/check": [{"session": session, "turn": 1}],
         "/api/edit": [{"session": session, "turn": 1, "newest": 1, "text": "hi"}],
-        "/api/plan": [{"text": "hi"}],
         "/api/stop": [{"saga": saga}],
         "/api/approvals": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],
         "/api/answers": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],

@@ -352,15 +352,6 @@ def test_an_approval_shows_the_current_values(sagas: Countermand, tracker: Track
     assert tracker.issues[1]["title"] == "ours"
 
 
-def test_a_dry_run_shows_the_current_values(sagas: Countermand, tracker: Tracker) -> None:
-    with sagas.transaction(dry_run=True) as saga:
-        tracker.editing(fields=["title"])(1, title="ours")
-
-    assert saga.report
-    assert [line.current for line in saga.report.plan] == [{"title": "first"}]
-    assert tracker.issues[1]["version"] == 1
-
-
 def test_a_call_that_sets_an_uncompared_field_is_not_made(sagas: Countermand, tracker: Tracker) -> None:
     with pytest.raises((ToolRefused, SagaRolledBack), match="add that to fields="), sagas.transaction():
         tracker.editing(fields=["title"])(1, body="ours")

@@ -265,13 +265,6 @@ async def test_the_calls_of_a_served_script_are_approved_in_the_inbox(sagas: Cou
     assert ((await turn).saga.state, desk.booked) == (SagaState.COMMITTED, ["a", "b"])
 
 
-def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(sagas: Countermand, desk: Desk) -> None:
-    with sagas.transaction(dry_run=True) as saga:
-        plan_script_tool(desk.book).invoke("book(what='a')\nbook(what='b')")
-    assert saga.report
-    assert ([line.args["what"] for line in saga.report.plan], desk.made) == (["a", "b"], [])
-
-
 def test_the_sandbox_asks_first(sagas: Countermand) -> None:
     outcomes: list[str] = []
 

@@ -120,21 +120,6 @@ async def test_another_worker_continues_a_script_that_waited_for_its_approval(
     assert sorted(effect.kind for effect in await world.active_effects()) == KINDS
 
 
-async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEnv, script: Callable[..., str]) -> None:
-    model = script(run_script(PLACE + MAIL), BYE)
-    turn = TurnInput(
-        text=TEXT, model=model, graph=saga_env.serve(desk()), confirmed=True, dry_run=True, options=saga_env.options
-    )
-
-    result = await saga_env.client.execute_workflow(
-        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
-    )
-
-    assert [line.tool for line in result.plan if line.point_of_no_return] == ["send_confirmation"]
-    assert len(result.plan) == 8
-    assert await saga_env.world.ledger() == []
-
-
 async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     placed = await (await saga_env.start_turn(TEXT, graph=desk())).result()
     foreign = (await saga_env.world.state()).payments.payments[0].id

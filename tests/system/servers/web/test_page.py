@@ -13,11 +13,9 @@ from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, FilePayload, Page, Route, expect
 from pydantic import BaseModel
 from redis.asyncio import Redis
-from temporalio.client import WorkflowExecution
 
 from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
-from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
@@ -141,20 +139,6 @@ async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Se
     await expect(page.locator(".recent li")).to_have_count(6)
     await expect(page.locator(".simulator")).to_be_visible()
     assert await page.evaluate("[scrollY, document.documentElement.scrollWidth]") == [0, 360]
-
-
-async def test_a_plan_does_not_count_as_a_saga(page: Page, served: Served) -> None:
-    await page.goto("/")
-    await page.get_by_label("Your message").fill(served.order())
-    await page.get_by_role("button", name="Plan only").click()
-    await expect(page.locator(".plan .pivot")).to_have_text("Point of no return")
-    assert await served.world.ledger() == []
-
-    async def dry_runs() -> list[WorkflowExecution]:
-        return [one async for one in served.client.list_workflows("WorkflowId STARTS_WITH 'dry-run-'")]
-
-    await until(dry_runs)
-    assert [one.typed_search_attributes.get(SAGA_STATE) for one in await dry_runs()] == [None]
 
 
 @pytest.mark.gate

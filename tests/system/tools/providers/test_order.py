@@ -2,11 +2,8 @@
 
 from collections.abc import Iterator
 
-from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
-from countermand.agents.chat.turn_io import TurnInput
-from countermand.agents.chat.workflows.graph_turn import GraphTurn
+from countermand import PlannedStep, SagaState, Toolset
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
-from countermand.saga.model.policy import Limit, Money
 from countermand.testing import InjectedFault, until
 from countermand.tools.providers.aws.load_balancers import AliasTarget
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
@@ -104,29 +101,6 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     assert await in_effect(saga_env) == [("route53", "record")]
     now = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     assert "other.example.net." in str(now.records)
-
-
-async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: DemoEnv) -> None:
-    """No provider's id has the form of a simulated one, and a planned load balancer can't be waited for."""
-    limits = Limits(saga=Limit(money=Money(amount=100_000, currency="usd")))
-    graph = saga_env.serve(desk).model_copy(update={"policy": Policy(limits=limits)})
-    turn = TurnInput(text=ORDER, model="stub", graph=graph, confirmed=True, dry_run=True, options=saga_env.options)
-
-    result = await saga_env.client.execute_workflow(
-        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
-    )
-
-    assert [line.tool for line in result.plan] == [
-        "hold_order_payment",
-        "launch_environment",
-        "balance_instances",
-        "balance_instances",
-        "route_host_name",
-        "capture_card_payment",
-        "mail_confirmation",
-    ], result.text
-    assert result.plan[2].args == {"instance_ids": ["planned-2"]}
-    assert await in_effect(saga_env) == []
 
 
 def faults(*, full: bool) -> Iterator[tuple[str, str, str]]:

@@ -232,3 +232,13 @@ def test_a_summary_lists_the_transactions(sagas: Countermand, desk: Desk, served
     assert 'committed. book [done] {"what": "flight"}' in model.prompts[-1]
     assert 'open. book [done] {"what": "hotel"}' in model.prompts[-1]
     assert served or agent.get_state(THREAD).values["messages"][0].text == model.prompts[-1]
+
+
+@pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not name a subgraph's agent")
+def test_a_step_names_the_agent_that_chose_it(sagas: Countermand, desk: Desk) -> None:
+    clerk = desk.agent("book:b", name="clerk")
+    graph = sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO)))
+    with sagas.transaction() as saga:
+        graph.invoke(GO)
+    assert saga.report is not None
+    assert [step.agent for step in saga.report.steps] == ["boss", "clerk"]
