@@ -266,11 +266,6 @@ class RedisRateLimiter:
         # For each lane, the time of this process's next free slot.
         self._free_at: dict[str, float] = {}
 
-    async def wait(self, lane: str) -> None:
-        """Wait until the rate allows the next call in this lane."""
-        delay = await self.reserve(lane)
-        await asyncio.sleep(delay.total_seconds())
-
     async def reserve(self, lane: str) -> timedelta:
         """Reserve the lane's next free slot, and return the time until it. It may be called on any event loop."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._reserve(lane), self._loop))

@@ -17,8 +17,6 @@ from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack
 from countermand.saga.model.errors import ToolRefused as ToolRefused
 from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
 from countermand.saga.model.errors import UndoConflict as UndoConflict
-from countermand.saga.model.model_budgets import Budget as Budget
-from countermand.saga.model.model_budgets import ModelBudgets as ModelBudgets
 from countermand.saga.model.pending import Failed as Failed
 from countermand.saga.model.pending import Pending as Pending
 from countermand.saga.model.plan import Plan as Plan

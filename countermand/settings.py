@@ -334,11 +334,6 @@ class Settings(BaseSettings):
         default="http://localhost:8700", description="The simulated providers' base URL."
     )
     model: str = Field(default="stub", description="stub[:persona], script:PATH, or langchain's provider:model.")
-    model_rate: float | None = Field(
-        default=None,
-        gt=0,
-        description="Maximum model calls per second, over all workers; chats and batches each have this limit.",
-    )
     admission_seconds: float = Field(
         default=600,
         gt=0,

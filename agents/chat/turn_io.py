@@ -25,7 +25,7 @@ from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.ids import BATCH
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import (
     ApprovalRequest,
     SagaReport,

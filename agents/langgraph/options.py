@@ -13,13 +13,12 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, Literal, cast, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from langgraph.runtime import Runtime
 
 from countermand.agents.langgraph.approvals import ApprovalForm
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.model_budgets import ModelBudgets
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Principal
@@ -65,7 +64,6 @@ class TransactionOptions:
 
     principal: PrincipalSource | None = field(default=None, metadata=_rule(OptionNestingRule.SAGA))
     policy: Policy | None = field(default=None, metadata=_rule(OptionNestingRule.SAGA))
-    budgets: ModelBudgets | None = field(default=None, metadata=_rule(OptionNestingRule.SAGA))
     approvals: ApprovalForm = field(
         default="structured",
         metadata=_rule(OptionNestingRule.SAGA, not_served="its approvals are decided in the inbox"),
@@ -113,8 +111,6 @@ class TransactionOptions:
         """Raise ``TypeError`` for the mistakes that an application without a type checker may make."""
         if not (self.check is None or callable(self.check)):
             raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
-        if not isinstance(cast("object", self.budgets), ModelBudgets | None):
-            raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
         for option, names in (("reads", self.reads), ("may_end_early", self.may_end_early)):
             # A single text is a collection too, and each of its letters would count as a name.
             if isinstance(names, str) or not all(type(name) is str for name in names):

@@ -19,6 +19,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from functools import partial
 
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
@@ -35,7 +36,7 @@ from countermand.agents.langgraph.threads.saga_resolver import SagaResolver, rep
 from countermand.agents.langgraph.threads.taint_store import TaintStore
 from countermand.agents.langgraph.threads.thread import GraphThread, StartingCheckpoint
 from countermand.agents.langgraph.tracking.completion import TrackedGraphRun
-from countermand.agents.langgraph.tracking.model_calls import model_handlers
+from countermand.agents.langgraph.tracking.model_calls import ModelCallTracker
 from countermand.agents.langgraph.tracking.tasks import TaskTracker, is_failure
 from countermand.agents.langgraph.transaction.commit import finish
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
@@ -96,7 +97,7 @@ class WrappedGraphRun:
         if own_thread and self._taint_store:
             self._resolver = SagaResolver(own_thread, start, self.tracker, self._deduplicator, self._taint_store)
 
-        self._handlers = model_handlers(self.scope, self.tracker.model_responded)
+        self._handlers: list[BaseCallbackHandler] = [ModelCallTracker(self.scope, self.tracker.model_responded)]
         self._recorder = transaction.recorder if owns else None
         if self._recorder is not None:
             self._recorder.begin(start.graph, start.input, start.config, start.context)

@@ -47,7 +47,7 @@ class ReminderMiddleware(AgentMiddleware[Any, Any, Any]):
 
     There is no reminder before the group's first call, after a refusal, a rejection or an abort, or while the saga
     stays open for the next message. Approvals apply as always. Each reminder is a model call: it counts against
-    ``budgets`` and ``max_model_calls``, and is in the audit log. An answer that may get a reminder is not streamed
+    ``max_model_calls``, and is in the audit log. An answer that may get a reminder is not streamed
     word by word. Put this middleware last.
 
     Args:

@@ -124,7 +124,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             with bound(var_child_runnable_config, named):
                 yield name
         except (SagaFailed, SagaRolledBack, TemporalUnreachable, GraphBubbleUp):
-            # These are not model failures: they are interrupts, or come from the saga, such as an exceeded budget.
+            # These are not model failures: they are interrupts, or come from the saga.
             raise
         except Exception as error:
             raise SagaFailed(_cause_of(error)) from error

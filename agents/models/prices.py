@@ -14,7 +14,7 @@ from pydantic import Field, TypeAdapter
 from countermand._files import reading_file
 from countermand._imports import ExtraMissing
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.model_budgets import MILLION, Currency, ModelCost, ModelUsage
+from countermand.saga.model.model_usage import MILLION, Currency, ModelCost, ModelUsage
 from countermand.saga.model.types import FrozenModel
 
 

@@ -19,7 +19,6 @@ from countermand.agents.middleware.handoffs import SharedState, handoff, next_ag
 from countermand.agents.middleware.turn_context import TurnContext
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.team.agent import Agent, TeamInvalid, create_member
-from countermand.saga.model.model_budgets import ModelBudgets
 from countermand.saga.model.policy import Limit, Policy
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.toolset_extensions import ChatModel
@@ -62,7 +61,6 @@ class Team(FrozenModel):
         policy: The limits and approvals for all its calls.
         keep_open: How long its effects wait for the next message, until an agent calls ``commit_transaction``. By
             default each message commits when it is answered.
-        model_budgets: How many tokens and how much money its model calls may use.
         max_model_calls: A turn that needs more model calls is rolled back.
 
     Example::
@@ -75,7 +73,6 @@ class Team(FrozenModel):
     agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
     policy: Policy = Field(default_factory=Policy)
     keep_open: timedelta | None = Field(default=None, gt=timedelta(), le=timedelta(days=30))
-    model_budgets: ModelBudgets = ModelBudgets()
     max_model_calls: int = Field(default=40, ge=1, le=1_000)
 
     @classmethod
@@ -138,7 +135,6 @@ class Team(FrozenModel):
             graph.compile(checkpointer, name="team"),
             policy=self._policy_with_agents(),
             keep_open=self.keep_open,
-            budgets=self.model_budgets,
         )
 
     @property

@@ -44,7 +44,6 @@ from countermand.application.transaction_block import TransactionBlock
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, blocking
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import CountermandError, ToolRefused
-from countermand.saga.model.model_budgets import ModelBudgets
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -168,7 +167,6 @@ class Countermand:
         undeclared: OnUndeclared = "report",
         on_fork: OnFork = "tell",
         check: CommitCheck | None = None,
-        budgets: ModelBudgets | None = None,
         may_end_early: Collection[str] = (),
     ) -> GraphT:
         """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
@@ -205,8 +203,6 @@ class Countermand:
             check: A function, sync or async, that gets the final state and the report of a run before its commit and
                 its queued calls, also if the run had no effect. If it returns False, raises, or takes longer than the
                 ``lease``, the saga is rolled back.
-            budgets: Once model calls have used up the budget of the thread or of the tenant's day, the next one waits
-                for a person. Each model call then makes a round trip, and so starts the run's saga.
             may_end_early: The nodes whose early end leaves no work undone, such as one that writes a title, or a
                 middleware that ends a finished agent. A node in a subgraph has a path: ``tools/research/*``.
 
@@ -238,8 +234,6 @@ class Countermand:
             undeclared=undeclared,
             on_fork=on_fork,
             check=check,
-            # Budgets without any limit, as a team has by default, would only add a round trip to each model call.
-            budgets=None if budgets == ModelBudgets() else budgets,
             may_end_early=may_end_early,
         )
         wrapped = wrap(graph, WrapArguments(self, self._begin, options, lambda: self._running_engine().run_throttle))

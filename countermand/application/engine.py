@@ -121,7 +121,6 @@ class ApplicationEngine(TransactionEngine):
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
         self.options = SagaOptions(recovery_timeout=settings.recovery_timeout)
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
-        self.limits_models = settings.model_rate is not None
         self.is_development = settings.embedded
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
 
@@ -282,11 +281,10 @@ class ApplicationEngine(TransactionEngine):
     async def _run_workers(self) -> None:
         """Connect, start all workers, hand the client to those who wait for it, and run until cancelled."""
         async with self._serve_tools() as client, self._serve_shared():
-            # This is the ``CountermandPlugin``, whose prices, rate and checkpointer the user's graphs share.
+            # This is the ``CountermandPlugin``, whose prices and checkpointer the user's graphs share.
             plugin: Any = client.config()["plugins"][0]
             self.measure_with(client)
             self.prices = plugin.graphs.prices
-            self.model_rate = plugin.graphs.model_rate
             self.checkpoints = plugin.conversations.checkpointer
             self.options = await asyncio.to_thread(self._read_options)
             # Two installations can have the same default name but different databases. So each step then records its

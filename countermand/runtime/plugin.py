@@ -62,7 +62,7 @@ from countermand.saga.storage.envelope import Cipher
 from countermand.saga.workflows.application_saga import ApplicationSaga
 from countermand.saga.workflows.planned_saga import PlannedSaga
 from countermand.telemetry.langsmith import langsmith_tracers
-from countermand.tools.builtin.toolset import BUILTIN, count_in_day
+from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
 
 _PASSED_THROUGH = (
@@ -179,7 +179,6 @@ class CountermandPlugin(SimplePlugin):
                 contexts.keep_turn,
                 contexts.add_settlements,
                 summary_of_turn,
-                count_in_day,
                 result_of_turn,
                 read_page,
                 sweep_activity,

@@ -80,16 +80,13 @@ async def serving(
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
         rate_limits: dict[str, ReserveSlot] = {}
-        model_rate = None
-        if settings.model_rate is not None or settings.provider_rates:
+        if settings.provider_rates:
             # A second connection, with a longer timeout (``budget``, in seconds). A slow read of the cache is only a
             # miss, but a timeout here would let a call bypass the limit that all processes share.
             patient = await stack.enter_async_context(
                 RedisConnection(endpoints.redis_url, ConnectionOptions(budget=0.5))
             )
             rate_limits = _provider_rate_limits(patient, settings)
-            if settings.model_rate is not None:
-                model_rate = RedisRateLimiter(patient, f"{settings.task_queue}:models", settings.model_rate)
 
         checkpoints = await asyncio.to_thread(open_checkpoints, settings)
         stack.push_async_callback(asyncio.to_thread, checkpoints.close)
@@ -108,7 +105,6 @@ async def serving(
             cipher=cipher,
         )
         plugin.is_drained = True
-        plugin.graphs.model_rate = model_rate
         plugin.graphs.records_runs = settings.record_runs
         plugin.pipeline.rate_limits = rate_limits
         if activities is not None:

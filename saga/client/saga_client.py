@@ -56,7 +56,6 @@ from countermand.saga.workflows.messages import (
     CallRequest,
     ClientDecision,
     EndRequest,
-    ModelBudgetRequest,
     PauseRequest,
     ResumeRequest,
     ResumeState,
@@ -216,21 +215,6 @@ class SagaClient:
             if late_result and _is_in_doubt(reply.ended.report, late_result.call.step_key):
                 # The saga has given up on this call, but we know its result.
                 await self._report_late(late_result)
-        return reply
-
-    async def admit_model(self, request: ModelBudgetRequest, unsent: AuditDecisionSource) -> SagaReply:
-        """Wait until the budgets cover another model call, or the saga has ended. This may start the saga."""
-        await self._engine.client()
-        self.started = True
-        await self.hold()
-        try:
-            async with unsent.sending() as decisions:
-                request = request.model_copy(update={"decisions": decisions})
-                reply = await self._request(lambda workflow: workflow.admit_model(request))
-        except WorkflowFailureError:
-            reply = SagaReply(ended=await self._terminated())
-        if reply.ended is not None:
-            self._release(reply.ended)
         return reply
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:

@@ -1,6 +1,6 @@
 """The client's side of an ``ApplicationSaga``.
 
-A call, budget or end request is a Temporal update, which the saga first accepts and later answers. The first update
+A call or end request is a Temporal update, which the saga first accepts and later answers. The first update
 also starts the saga's workflow, so a run that sends none usually needs no workflow. A call's update has the call's id,
 and so is carried out once however often it is sent.
 
@@ -9,7 +9,6 @@ workflow's result instead.
 """
 
 import asyncio
-import uuid
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
@@ -35,7 +34,6 @@ from countermand.saga.workflows.messages import (
     CallRequest,
     ClientRequest,
     EndRequest,
-    ModelBudgetRequest,
     PauseRequest,
     SagaReply,
     TransactionResult,
@@ -49,6 +47,7 @@ _IN_FLIGHT = 8
 """Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
 
 _QUERY_TIMEOUT = timedelta(seconds=10)
+_CALL = "countermand.call"
 _ACCEPTED: Final = WorkflowUpdateStage.ACCEPTED
 
 _TOO_SLOW = {
@@ -115,7 +114,7 @@ class SagaWorkflowHandle:
         request = self._from_this_client(request)
         async with self._slots:
             try:
-                return await self._reply("countermand.call", request, request.id)
+                return await self._reply(request)
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
                 # A saga that starts its own clients gives the call to its next client, so the call must not be stopped.
                 if not self.start.client:
@@ -123,12 +122,6 @@ class SagaWorkflowHandle:
                     await asyncio.shield(if_found(cancelling))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
-
-    async def admit_model(self, request: ModelBudgetRequest) -> SagaReply:
-        """Wait until the budgets cover another model call. Cancelling this does not withdraw the request."""
-        request = self._from_this_client(request)
-        async with self._slots:
-            return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
 
     async def end(self, request: EndRequest) -> TransactionResult:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
@@ -169,24 +162,20 @@ class SagaWorkflowHandle:
     def _from_this_client(self, request: RequestT) -> RequestT:
         return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
 
-    async def _send(self, update: str, request: CallRequest | ModelBudgetRequest, id_: str) -> SagaReply:
+    async def _send(self, request: CallRequest) -> SagaReply:
         """Send an update once, and wait for its reply. Only its acceptance needs a permit from ``admit``."""
         async with self._admit():
-            accepted = await self._start_update(update, request, id_)
+            accepted = await self._start_update(request)
         self._started = True
-        if not isinstance(request, CallRequest):
-            return await accepted.result()
 
-        # The saga stops its lease's clock only for calls, so only those make ``renew`` unnecessary.
+        # The saga stops its lease's clock during a call, which makes ``renew`` unnecessary.
         self._accepted_calls += 1
         try:
             return await accepted.result()
         finally:
             self._accepted_calls -= 1
 
-    async def _start_update(
-        self, update: str, request: CallRequest | ModelBudgetRequest, id_: str
-    ) -> WorkflowUpdateHandle[SagaReply]:
+    async def _start_update(self, request: CallRequest) -> WorkflowUpdateHandle[SagaReply]:
         """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""
         if not self._started:
             start = WithStartWorkflowOperation(
@@ -200,11 +189,11 @@ class SagaWorkflowHandle:
             )
             try:
                 return await self._client.start_update_with_start_workflow(
-                    update,
+                    _CALL,
                     request,
                     start_workflow_operation=start,
                     wait_for_stage=_ACCEPTED,
-                    id=id_,
+                    id=request.id,
                     result_type=SagaReply,
                 )
             except WorkflowAlreadyStartedError:
@@ -212,11 +201,13 @@ class SagaWorkflowHandle:
                 # The start operation holds the error too; if that is never retrieved, Python prints a warning.
                 with suppress(WorkflowAlreadyStartedError):
                     await start.workflow_handle()
-        return await self.handle.start_update(update, request, wait_for_stage=_ACCEPTED, id=id_, result_type=SagaReply)
+        return await self.handle.start_update(
+            _CALL, request, wait_for_stage=_ACCEPTED, id=request.id, result_type=SagaReply
+        )
 
-    async def _reply(self, update: str, request: CallRequest | ModelBudgetRequest, id_: str) -> SagaReply:
+    async def _reply(self, request: CallRequest) -> SagaReply:
         """Return the saga's reply to an update. If the saga has closed, the reply says how it has ended."""
-        reply = await self._despite_congestion(lambda: if_found(self._send(update, request, id_)))
+        reply = await self._despite_congestion(lambda: if_found(self._send(request)))
         self._started = True
         if reply is None:
             return SagaReply(error=HAS_ENDED, ended=await self.handle.result())

@@ -1,4 +1,4 @@
-"""Daily limits: one workflow per tenant and day holds the reservations of all purchases, and counts model usage.
+"""Daily limits: one workflow per tenant and day holds the reservations of all purchases.
 
 Many sagas spend from one tenant's daily limit at once, so no saga can check it alone. Say the limit is 500 EUR, and two
 sagas each want to charge 300 EUR. Each first runs the step ``reserve_limit``, which sends its price to the tenant's
@@ -24,7 +24,6 @@ from countermand.saga.history.temporal_queries import if_found, update_shared
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
-from countermand.saga.model.model_budgets import BudgetUsage
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.tool_options import Execution, Guarantees
@@ -75,13 +74,6 @@ class ReservationResult(FrozenModel):
     reason: str = ""
 
 
-class ModelUsageRecord(FrozenModel):
-    """What one model call used. ``key`` identifies the call, so a retry does not count twice."""
-
-    key: str
-    used: BudgetUsage
-
-
 class LimitsInput(FrozenModel):
     """The input of ``LimitsWorkflow``: the tenant, the day, and what is counted so far.
 
@@ -93,11 +85,10 @@ class LimitsInput(FrozenModel):
     tenant: str = Field(pattern=ID_PATTERN)
     day: date
     reserved: tuple[ReservationResult, ...] = ()
-    used: BudgetUsage = Field(default=BudgetUsage(), exclude_if=lambda used: used == BudgetUsage())
     summed: int = Field(default=0, exclude_if=not_)
     summed_amounts: dict[str, int] = Field(default={}, exclude_if=not_)
 
-    def carrying(self, reserved: Iterable[ReservationResult], used: BudgetUsage) -> Self:
+    def carrying(self, reserved: Iterable[ReservationResult]) -> Self:
         """Return the input for continue-as-new. Reservations beyond the newest ``KEPT_BY_KEY`` are kept as totals."""
         # A reservation that was refused counts for nothing, so it is dropped.
         entries = [entry for entry in reserved if entry.place is not ReservationState.FULL]
@@ -112,7 +103,7 @@ class LimitsInput(FrozenModel):
                 summed += 1
                 amounts[entry.price.currency] += entry.price.amount
 
-        changes = {"reserved": tuple(newest), "used": used, "summed": summed, "summed_amounts": dict(amounts)}
+        changes = {"reserved": tuple(newest), "summed": summed, "summed_amounts": dict(amounts)}
         return self.model_copy(update=changes)
 
 
@@ -124,9 +115,6 @@ class LimitsWorkflow:
     def __init__(self, start: LimitsInput) -> None:
         self._start = start
         self._reserved = {entry.key: entry for entry in start.reserved}
-        self._used = start.used
-        # These keys are not carried into the next run, to keep its input small. A retry that reaches it counts twice.
-        self._counted_model_calls: set[str] = set()
         self._closes = datetime.combine(start.day, time(), UTC) + timedelta(days=1) + GRACE_PERIOD
 
     @workflow.run
@@ -135,7 +123,7 @@ class LimitsWorkflow:
         time_left = self._closes - workflow.now()
         history_is_long = await wait_until(workflow.info().is_continue_as_new_suggested, within=time_left)
         if history_is_long:
-            workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
+            workflow.continue_as_new(start.carrying(self._reserved.values()))
 
     @workflow.update(name="countermand.reserve")
     def reserve(self, wanted: ReservationRequest) -> ReservationResult:
@@ -166,28 +154,6 @@ class LimitsWorkflow:
     def held(self) -> tuple[ReservationResult, ...]:
         """The reservations that count against the limit, and are kept by their keys."""
         return tuple(entry for entry in self._reserved.values() if entry.place is ReservationState.HELD)
-
-    @workflow.update(name="countermand.count_model_use")
-    def count_model_use(self, call: ModelUsageRecord) -> BudgetUsage:
-        """Count a model call, and return the day's total."""
-        if call.key not in self._counted_model_calls:
-            self._counted_model_calls.add(call.key)
-            self._used = self._used.plus(call.used)
-        return self._used
-
-    @workflow.update(name="countermand.restart_model_use")
-    def restart_model_use(self, _reason: str) -> None:
-        """Count model calls from zero again: a person has allowed the budget once more.
-
-        The argument is unused. With a payload key, an update without a payload is refused, because only a payload shows
-        that its sender has the key.
-        """
-        self._used = BudgetUsage()
-
-    @workflow.query(name="countermand.model_use")
-    def model_use(self) -> BudgetUsage:
-        """What model calls have used."""
-        return self._used
 
     def _refusal(self, wanted: ReservationRequest) -> str:
         """Why the limit does not allow the purchase; empty if it does."""
@@ -230,18 +196,6 @@ async def find_reservation(client: Client, tenant: str, day: date, key: str) -> 
 async def release(client: Client, start: LimitsInput, key: str, *, task_queue: str) -> ReservationResult | None:
     """Release a reservation, and return its result from before."""
     return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.release, key)
-
-
-async def count_model_use(
-    client: Client, start: LimitsInput, call: ModelUsageRecord, *, task_queue: str
-) -> BudgetUsage:
-    """Add a model call to a tenant's daily usage, and return the day's total."""
-    return await update_shared(client, _starting(start, task_queue), LimitsWorkflow.count_model_use, call)
-
-
-async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: str) -> None:
-    """Count a tenant's model calls of a day from zero again."""
-    await update_shared(client, _starting(start, task_queue), LimitsWorkflow.restart_model_use, "approved")
 
 
 def _starting(start: LimitsInput, task_queue: str) -> Callable[[], WithStartWorkflowOperation[LimitsWorkflow, None]]:

@@ -185,7 +185,7 @@ class PolicyGuard:
 
         Args:
             call: The call.
-            ask: A rule outside the policy by which the call needs an approval, such as ``budget.day``.
+            ask: A rule outside the policy by which the call needs an approval.
             approval: The answer, given in advance, in case it needs an approval.
 
         Raises:
@@ -432,7 +432,7 @@ class PolicyGuard:
     async def _with_action(self, call: ValidatedCall) -> ValidatedCall:
         """Add a call's ``once_per`` action, and whether that action was done before.
 
-        The action is looked up this early because a repeat needs no approval or budget. The step looks it up again.
+        The action is looked up this early because a repeat needs no approval or price. The step looks it up again.
         """
         if not call.tool.once_per:
             return call

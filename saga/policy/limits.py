@@ -13,12 +13,9 @@ A saga outside a conversation counts as its own session.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from pydantic import Field
-
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import for_developer
-from countermand.saga.model.model_budgets import BudgetUsage
 from countermand.saga.model.policy import Limit, Limits, Money, Policy
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause
 from countermand.saga.model.tool_spec import ToolSpec
@@ -313,29 +310,21 @@ class SessionPolicyState(FrozenModel):
         tainted: Whether it has read text from third parties.
         owned: The ids that its tools returned, as ``kind/id``, oldest first.
         passages: What it has read, as the possible sources of sensitive values.
-        budget_used: What its graph's model calls have used since their budget was last extended.
-        budget_extensions: How often that budget was extended.
     """
 
     spent: tuple[StepExpense, ...] = ()
     tainted: bool = False
     owned: tuple[str, ...] = ()
     passages: tuple[SourcedText, ...] = ()
-    budget_used: BudgetUsage = Field(default_factory=BudgetUsage, exclude_if=lambda used: not used.tokens)
-    budget_extensions: int = Field(default=0, exclude_if=lambda extensions: not extensions)
 
     def merged(self, later: "SessionPolicyState") -> "SessionPolicyState":
-        """Return the union of two states, with the more recent budget usage."""
-        # An extension restarts the count of tokens, so more extensions mean more recent.
-        most_recent = max(self, later, key=lambda state: (state.budget_extensions, state.budget_used.tokens))
+        """Return the union of two states."""
         # Duplicates are removed with dicts, not sets: the result of a workflow must not depend on hashes.
         return SessionPolicyState(
             spent=tuple(dict.fromkeys((*self.spent, *later.spent))),
             tainted=self.tainted or later.tainted,
             owned=tuple(dict.fromkeys((*self.owned, *later.owned)))[-MAX_OWNED:],
             passages=newest((*self.passages, *later.passages)) if later.passages else self.passages,
-            budget_used=most_recent.budget_used,
-            budget_extensions=most_recent.budget_extensions,
         )
 
     def untrusted_values(self, tool: ToolSpec, args: JsonObject) -> tuple[str, ...]:

@@ -54,7 +54,6 @@ from countermand.saga.workflows.messages import (
     ClientRequest,
     ClientStateDelta,
     EndRequest,
-    ModelBudgetRequest,
     PauseRequest,
     RequestedOutcome,
     ResumeRequest,
@@ -90,7 +89,7 @@ class ApplicationSaga:
         )
         self._guard = PolicyGuard(self._saga, start.policy, served_tools(), start.earlier)
         self._guard.spending.inherited = start.carried
-        self._models = ModelCallLog(self._guard, start.agent)
+        self._models = ModelCallLog(self._saga.journal, start.agent)
         self._lease = ClientLease(start.lease, start.holder)
         self._calls = ClientCallTable()
         self._approval_requests = ClientApprovalGate(self._saga, self._guard, start, self._is_over)
@@ -159,23 +158,6 @@ class ApplicationSaga:
 
     @call.validator
     def _check_call(self, request: CallRequest) -> None:
-        self._check_client(request)
-
-    @workflow.update(name="countermand.admit_model")
-    async def admit_model(self, request: ModelBudgetRequest) -> SagaReply:
-        """Wait until the budgets cover another model call, or the transaction has ended."""
-        self._record(request)
-        try:
-            if not self._is_over():
-                await self._models.admit(request)
-        except SagaFailed as error:
-            self._stop(error.cause)
-        if self._is_over():
-            return SagaReply(ended=await asyncio.shield(self._ended))
-        return SagaReply()
-
-    @admit_model.validator
-    def _check_model(self, request: ModelBudgetRequest) -> None:
         self._check_client(request)
 
     @workflow.update(name="countermand.end")
@@ -298,11 +280,8 @@ class ApplicationSaga:
         return self._client
 
     def _record(self, request: ClientRequest) -> None:
-        """Log the model calls that a request reports. If a budget can't count them, the saga is rolled back."""
-        try:
-            self._models.record(request.decisions)
-        except SagaFailed as error:
-            self._stop(error.cause)
+        """Log the model calls that a request reports."""
+        self._models.record(request.decisions)
 
     def _apply_state_delta(self, delta: ClientStateDelta) -> None:
         """Store a client's changes for its successors, and pass on those that affect the saga's outcome."""
@@ -324,11 +303,6 @@ class ApplicationSaga:
         self._guard.spending.earlier = self._guard.seen.spent
 
     # The saga's end.
-
-    def _stop(self, cause: RollbackCause) -> None:
-        """Have the saga rolled back as if its client had asked for that, unless its end was requested before."""
-        if self._end is None:
-            self._end = EndRequest(commit=False, reason=cause.message, kind=cause.kind)
 
     def _is_over(self) -> bool:
         """Whether the saga takes no more calls: it has failed, its end was requested, or its client is gone."""
@@ -365,7 +339,6 @@ class ApplicationSaga:
             return has_committed or self._is_closed
 
         await workflow.wait_condition(lambda: is_decided() and not self._lease.is_serving)
-        await self._models.close()
         self._ended.set_result(self._how_it_ended())
         await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 

@@ -3,7 +3,7 @@
 The client is the code that drives the saga from outside Temporal, such as a user's graph::
 
     ApplicationSagaInput    starts the saga
-    CallRequest             returns a SagaReply, as does ModelBudgetRequest
+    CallRequest             returns a SagaReply
     PauseRequest            stores the client state; the client that resumes the saga gets it in ResumeState
     EndRequest              returns a TransactionResult
 
@@ -18,7 +18,7 @@ from pydantic import BaseModel, Field, field_serializer
 
 from countermand.saga.audit.entries import Salted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.model_budgets import ModelBudgets, ModelUsage
+from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, ReplacedCall, SagaReport
 from countermand.saga.model.tool_descriptor import ToolDescriptor
@@ -117,7 +117,7 @@ ClientDecision = ModelDecision | RefusedCall
 
 
 class ClientRequest(FrozenModel):
-    """The common fields of a client's call, budget, pause and end requests.
+    """The common fields of a client's call, pause and end requests.
 
     Attributes:
         decisions: The model calls and the refusals that were made before it.
@@ -128,13 +128,6 @@ class ClientRequest(FrozenModel):
     decisions: tuple[ClientDecision, ...] = Field(default=(), exclude_if=not_)
     client: ClientNumber = 0
     holder: LeaseToken = ""
-
-
-class ModelBudgetRequest(ClientRequest):
-    """Asks whether the budgets cover another model call."""
-
-    budgets: ModelBudgets
-    agent: str | None = None
 
 
 class ClientStateDelta(FrozenModel):

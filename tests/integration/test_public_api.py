@@ -14,8 +14,8 @@ from tests.support.public_types import OPAQUE, annotations_of, exported, unexpor
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent AnswerConflict Budget Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
-        FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits ModelBudgets Money
+        Agent AnswerConflict Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
+        FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal ProbeResult
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused
         ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
@@ -60,7 +60,7 @@ PUBLIC = {
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 UNEXPORTED = """
-    ApprovalRequest BudgetUsage CallOutcome ChatModel CheckReport Conversation DeclaredTool EffectOptions
+    ApprovalRequest CallOutcome ChatModel CheckReport Conversation DeclaredTool EffectOptions
     ExpectedOutcome FaultOutcome FaultTrial GraphWrapper JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool

@@ -51,7 +51,7 @@ def test_without_a_named_profile_commands_use_embedded_servers(monkeypatch: pyte
 
 def test_another_process_gets_the_same_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings(
-        notify_urls=SecretStr("json://example.com"), callback_secret=SecretStr("s" * 32), model_rate=None
+        notify_urls=SecretStr("json://example.com"), callback_secret=SecretStr("s" * 32), model_prices=None
     )
 
     for variable, value in settings.environment.items():

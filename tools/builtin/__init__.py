@@ -1,4 +1,4 @@
-"""Built-in tools that need no external provider: facts, revocation, scripts and model budgets.
+"""Built-in tools that need no external provider: revocation and scripts.
 
 May import ``decorators``, ``scripts`` and the layers below them.
 """

@@ -8,56 +8,22 @@ from temporalio import activity
 
 from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.model_budgets import BudgetUsage, ExtendModelBudget
 from countermand.saga.model.reports import Residual, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext
 from countermand.saga.policy.daily_limits import (
-    LimitsInput,
-    ModelUsageRecord,
-    count_model_use,
     reserve_limit,
-    restart_model_use,
 )
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
-from countermand.tools.decorators import irreversible, read_only
+from countermand.tools.decorators import irreversible
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
-
-
-# Model budgets: a tool that asks a person to extend one, and an activity that counts a tenant's daily use.
-#
-# No agent has this tool; a saga runs it when a budget is used up (``saga/workflows/model_calls.py``).
-
-
-class BudgetExtended(FrozenModel):
-    """The budget is available once more."""
-
-
-@read_only(approval="always").define
-async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
-    """Make a used-up budget for model calls available once more."""
-    # Declared as a read because there is nothing to undo: model usage still counts after a rollback.
-    if args.day is not None:
-        # A tenant's daily use is counted outside of the saga. Any other budget needs only this call's approval.
-        day = LimitsInput(tenant=args.tenant, day=args.day)
-        await restart_model_use(activity.client(), day, task_queue=activity.info().task_queue)
-    return BudgetExtended()
-
-
-@activity.defn(name="count_model_use")
-async def count_in_day(day: LimitsInput, used: BudgetUsage) -> BudgetUsage:
-    """Add a model call's usage to a tenant's daily total, and return that total."""
-    info = activity.info()
-    # The key is the same for every attempt of this activity, so that a retry is not counted twice.
-    call = ModelUsageRecord(key=f"{info.workflow_run_id}:{info.activity_id}", used=used)
-    return await count_model_use(activity.client(), day, call, task_queue=info.task_queue)
 
 
 # ``revoke_transaction``: undoes a saga that was committed earlier in the conversation.
@@ -161,7 +127,6 @@ BUILTIN = Toolset(
     revoke_transaction,
     reserve_limit,
     run_script,
-    extend_model_budget,
     # After a restore from a backup, a rollback has a placeholder step for what its saga may have done since the backup.
     # ``recorded`` lets a worker find that step's tool, which no workflow can call.
     recorded={AFTER_BACKUP.name: AFTER_BACKUP, RUN_PLAN_SCRIPT: _PLAN_SCRIPT_OF_0_4}.get,

@@ -23,7 +23,6 @@ from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH, GraphRunInpu
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.models.prices import Prices
-from countermand.cache.connection import RedisRateLimiter
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import CountermandError
@@ -59,7 +58,6 @@ class GraphHost:
 
     Attributes:
         prices: Replace the list prices of models.
-        model_rate: Limits the calls of models.
         records_runs: Whether runs are recorded, for ``replay record``.
     """
 
@@ -72,7 +70,6 @@ class GraphHost:
         pipeline: AttemptPipeline,
     ) -> None:
         self.prices = prices
-        self.model_rate: RedisRateLimiter | None = None
         self.records_runs = False
         self._toolset = toolset
         self._conversations = conversations
@@ -153,8 +150,6 @@ class GraphHost:
         engine = workers.engine
         engine.activities.pipeline = self._pipeline
         engine.prices = self.prices
-        engine.model_rate = self.model_rate
-        engine.limits_models = self.model_rate is not None
         engine.checkpoints = self._conversations.checkpointer
 
         def begin(options: "TransactionOptions") -> Transaction:

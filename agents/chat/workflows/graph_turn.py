@@ -51,7 +51,7 @@ from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, back
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
 from countermand.saga.model.ids import HELD, REQUEST
-from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause, SagaState, undid_nothing
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.types import FrozenModel, JsonObject
@@ -95,7 +95,7 @@ NEXT_MESSAGE = "countermand.next_message"
 ANSWERED = "countermand.answered"
 """The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
-_WITH_DECISIONS = {"countermand.call", "countermand.admit_model", "countermand.pause", "countermand.end"}
+_WITH_DECISIONS = {"countermand.call", "countermand.pause", "countermand.end"}
 """The updates and signals in which a run reports its model calls."""
 
 
@@ -245,9 +245,8 @@ class GraphTurn(ApplicationSaga):
         self._requests += 1
         # A workflow reset does not rewind the checkpoints, and Temporal reapplies the requests after the reset point.
         if self._end is None and first_reached_after_reset(f"request {self._requests}"):
-            self._stop(
-                RollbackCause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be")
-            )
+            reason = "the workflow was reset, but its graph can't be"
+            self._end = EndRequest(commit=False, reason=reason, kind=CauseKind.TERMINATED)
 
     @override
     async def _wait_for_end(self) -> None:

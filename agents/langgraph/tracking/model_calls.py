@@ -1,8 +1,7 @@
 """The callbacks by which a run sees each call of a chat model.
 
-Before the call, a budget or a rate limit may make it wait. After the call, its response is checked for incomplete tool
-calls (``malformed_calls.py``), and its digests are queued for the audit log. Those travel with the run's next request
-to its saga, so a model call without a budget makes no round trip.
+Each response is checked for incomplete tool calls (``malformed_calls.py``), and its digests are queued for the audit
+log. Those travel with the run's next request to its saga, so a model call makes no round trip.
 
 Tool lookups here pass ``in_subgraph=True``, which considers every declared tool with a name, because these callbacks
 don't know in which graph a model runs.
@@ -11,12 +10,11 @@ don't know in which graph a model runs.
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import chain
 from typing import Any, cast
 from uuid import UUID
 
-from langchain_core.callbacks import AsyncCallbackHandler, BaseCallbackHandler
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage
 from langchain_core.outputs import LLMResult
 from typing_extensions import override
@@ -25,13 +23,11 @@ from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.calls.task_context import agent_in
 from countermand.agents.langgraph.tracking.malformed_calls import MalformedCallGuard
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
-from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.models.names import reports_finish_reason
-from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, is_on_loop
 from countermand.saga.model.serialization import well_formed
 from countermand.saga.model.types import JsonObject
 from countermand.saga.pipeline.http_and_network_errors import classify
-from countermand.saga.workflows.messages import ModelBudgetRequest, ModelDecision
+from countermand.saga.workflows.messages import ModelDecision
 
 MODEL_NAME = "countermand_model"
 """The entry of a call's metadata with the name by which a turn has chosen the model."""
@@ -62,19 +58,14 @@ class _ActiveModelCall:
 OnResponse = Callable[[UUID, AIMessage], None]
 
 
-def model_handlers(scope: CallScope, on_response: OnResponse) -> list[BaseCallbackHandler]:
-    """The handlers for a run.
+class ModelCallTracker(BaseCallbackHandler):
+    """Audits each model call, corrects its response, and stops the tool calls that were taken from a broken one.
 
     Args:
         scope: The run's scope.
         on_response: Gets the id of a model's LangChain run, and its response once that is corrected. A handler of its
             own could get the response before that: LangChain does not keep the order of handlers.
     """
-    return [_ModelCallTracker(scope, on_response), _AsyncModelCallGate(scope.transaction)]
-
-
-class _ModelCallTracker(BaseCallbackHandler):
-    """Audits each model call, corrects its response, and stops the tool calls that were taken from a broken one."""
 
     run_inline = True
     raise_error = True
@@ -96,15 +87,9 @@ class _ModelCallTracker(BaseCallbackHandler):
         metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        transaction = self._transaction
         metadata = metadata or {}
-        _prepare_for_budgets(transaction)
         model, name = model_in(metadata)
-        call = _ActiveModelCall(agent_in(metadata), model, name, _digest_of(messages[0]))
-        self._calls[run_id] = call
-        # On an event loop, ``_AsyncModelCallGate`` waits instead.
-        if _is_gated(transaction) and not is_on_loop():
-            SyncCaller(transaction.engine.submit, partial(_admit, transaction, call.agent)).wait()
+        self._calls[run_id] = _ActiveModelCall(agent_in(metadata), model, name, _digest_of(messages[0]))
 
     @override
     def on_llm_new_token(self, token: object, *, run_id: UUID, chunk: object = None, **kwargs: Any) -> None:
@@ -165,30 +150,6 @@ class _ModelCallTracker(BaseCallbackHandler):
         self._malformed.check_call(serialized["name"], inputs or {}, kwargs.get("tool_call_id"))
 
 
-class _AsyncModelCallGate(AsyncCallbackHandler):
-    """Waits before a model call on an event loop, where that must hold neither the loop nor one of its threads."""
-
-    run_inline = True
-    raise_error = True
-    # LangChain would otherwise run each of these events of a sync graph on an event loop, for nothing.
-    ignore_chain = ignore_llm = ignore_agent = ignore_retriever = ignore_retry = ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
-
-    def __init__(self, transaction: Transaction) -> None:
-        self._transaction = transaction
-
-    @property
-    @override
-    def ignore_chat_model(self) -> bool:
-        return not (_is_gated(self._transaction) and is_on_loop())
-
-    @override
-    async def on_chat_model_start(self, *args: Any, metadata: dict[str, Any] | None = None, **kwargs: Any) -> None:
-        transaction = self._transaction
-        # In a subgraph, LangChain may call this handler before the one that records the call.
-        _prepare_for_budgets(transaction)
-        await AsyncCaller(transaction.engine.submit, partial(_admit, transaction, agent_in(metadata or {}))).wait()
-
-
 def model_in(metadata: dict[str, Any]) -> tuple[str, str]:
     """A call's ``provider:model``, and the name to show for it."""
     model = ":".join(str(metadata[part]) for part in ("ls_provider", "ls_model_name") if metadata.get(part))
@@ -200,52 +161,6 @@ def response_message(response: LLMResult) -> AIMessage | None:
     choices = list(chain.from_iterable(response.generations))
     message = getattr(choices[0], "message", None) if choices else None
     return message if isinstance(message, AIMessage) else None
-
-
-def _prepare_for_budgets(transaction: Transaction) -> None:
-    """Fix the saga's policy and principal, since asking for a budget may start it. Call this within a graph's task."""
-    if transaction.options.budgets:
-        transaction.check_open()
-        transaction.apply_options()
-
-
-def _is_gated(transaction: Transaction) -> bool:
-    """Whether a model call may have to wait."""
-    return bool(transaction.options.budgets or transaction.engine.limits_models)
-
-
-async def _admit(transaction: Transaction, agent: str | None, caller: WaitingCaller) -> None:
-    """Wait until the budgets and then the rate limit allow a model call. Runs on the engine's loop."""
-    budgets = transaction.options.budgets
-    # A repeated request has no saga of its own, and a run that is past its pivot has to be completed.
-    is_exempt = transaction.original_outcome or transaction.is_finished or transaction.call_log.finishes
-    if budgets and not is_exempt:
-        await _wait_for_budgets(transaction, ModelBudgetRequest(budgets=budgets, agent=agent), caller)
-
-    engine = transaction.engine
-    # The engine has its rate limit once it has connected.
-    await engine.client()
-    if engine.model_rate is not None:
-        start = transaction.saga_client.start
-        # Only a served run has an ``agent``, and of those only a chat's has a ``session``.
-        is_line_of_batch = start.agent and not start.session
-        await engine.model_rate.wait("batches" if is_line_of_batch else "chats")
-
-
-async def _wait_for_budgets(transaction: Transaction, request: ModelBudgetRequest, caller: WaitingCaller) -> None:
-    """Ask the saga whether its budgets cover another model call. Raises if the saga ends instead."""
-    remote = transaction.saga_client
-    try:
-        await transaction.mark_threads(caller)
-        await transaction.engine.client()
-        async with remote.admitted():
-            if not transaction.is_finished:
-                await remote.admit_model(request, transaction.decisions)
-    except Exception as error:
-        # A graph may handle the error, and call another model. Its saga must not commit then.
-        transaction.fail(error)
-        raise
-    transaction.check_open()
 
 
 def _digest_of(messages: Sequence[BaseMessage]) -> str:

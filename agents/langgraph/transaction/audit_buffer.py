@@ -1,4 +1,4 @@
-"""Reports a run's model calls, and the calls that this process has refused, to the saga's audit log and budgets.
+"""Reports a run's model calls, and the calls that this process has refused, to the saga's audit log.
 
 A request for each model call would double a run's round trips. So they are buffered here, and sent with the next
 request that the saga gets anyway::
@@ -7,7 +7,7 @@ request that the saga gets anyway::
     model call 2                kept
     book(...)  and  pay(...)    both requests carry 1 and 2
 
-Each call, budget, pause or end request carries all unacknowledged decisions. So no parallel call reaches the saga
+Each call, pause or end request carries all unacknowledged decisions. So no parallel call reaches the saga
 before the model call that chose it. The saga counts each decision once, by its id.
 """
 

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from langgraph.checkpoint.base import BaseCheckpointSaver
 
     from countermand.agents.models.prices import Prices
-    from countermand.cache.connection import RedisRateLimiter
 
 
 _CONCURRENT_CALLS = 10_000
@@ -39,8 +38,6 @@ class TransactionEngine(ClientEngine):
         transactions: The transactions that are still referred to. An engine that has any is not idle.
         prices: The application's own prices of models, which replace the list prices; set once connected.
         limited_providers: The providers whose rate limits the pipeline gets once the engine is connected.
-        limits_models: Whether model calls have a rate limit.
-        model_rate: That limit; set once connected.
         checkpoints: The store of recorded runs; set once connected.
         is_development: Whether the application uses the embedded servers.
     """
@@ -54,10 +51,8 @@ class TransactionEngine(ClientEngine):
         self.transactions = WeakSet[object]()
         self.prices: Prices = {}
         self.limited_providers = frozenset[str]()
-        self.limits_models = False
         self.is_development = False
         self._warned_tools: set[str] = set()
-        self.model_rate: RedisRateLimiter | None = None
         self.checkpoints: BaseCheckpointSaver[Any] | None = None
 
     @override

@@ -316,9 +316,9 @@ class Transaction:
     @property
     def fixed_options(self) -> Collection[str]:
         """The options that a nested graph or block can no longer supply."""
-        # A saga gets its policy when it starts: with its first step, with the claim of an idempotency key, or with the
-        # first model call that asks for a budget. Its principal is compared at each step.
-        may_have_started = self._tools or self.key or self.options.budgets
+        # A saga gets its policy when it starts: with its first step, or with the claim of an idempotency key. Its
+        # principal is compared at each step.
+        may_have_started = self._tools or self.key
         return ("policy",) if may_have_started else ()
 
     def check_open(self) -> None:
@@ -353,10 +353,8 @@ class Transaction:
             )
 
         # A saga that stays open must be found by the next message: through a thread, or a served graph's session.
-        # If the saga has started before its first step, a thread has found it already. That does not follow with
-        # budgets, where the first model call starts it.
-        is_continued = self.saga_client.started and not self.options.budgets
-        can_be_found_again = self.threads or self.served or is_continued
+        # If the saga has started before its first step, a thread has found it already.
+        can_be_found_again = self.threads or self.served or self.saga_client.started
         if self.options.keep_open and not can_be_found_again:
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"

@@ -14,7 +14,6 @@ from countermand.agents.langgraph.wrap import wrapping_of
 from countermand.cli.options.graphs import GraphChoice, TeamChoice, choose_graph
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.model_budgets import Budget, ModelBudgets
 from countermand.saga.model.policy import Limit, Limits, Policy
 from countermand.saga.model.tool_spec import ToolSpec, guarantee_of
 from countermand.saga.model.types import JsonObject
@@ -35,10 +34,8 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     sagas, chosen, _ = choose_graph(graph, team)
     wrapping = wrapping_of(chosen)
     policy = Policy()
-    budgets = ModelBudgets()
     if wrapping:
         policy = wrapping.options.policy or policy
-        budgets = wrapping.options.budgets or budgets
 
     names = _tools_by_agent(chosen)
     declared = {name: tool.declaration for name, tool in tools_in(chosen).items()}
@@ -53,7 +50,6 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
         shown: JsonObject = {
             "agents": [{"name": agent, "tools": [*tools]} for agent, tools in names.items()],
             "policy": policy.model_dump(mode="json"),
-            "model_budgets": budgets.model_dump(mode="json"),
             "guarantees": {name: guarantee.model_dump(mode="json") for name, guarantee in guarantees.items()},
             "warnings": [*warnings],
             "diagram": diagram,
@@ -67,7 +63,7 @@ def show(*, graph: GraphChoice = None, team: TeamChoice = None, json_output: Jso
     for guarantee in dict.fromkeys(guarantees.values()):
         listed = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
         console.print(f"guarantee of {listed}\n  {guarantee}", soft_wrap=True)
-    console.print(*_rules(policy, budgets), diagram, sep="\n")
+    console.print(*_rules(policy), diagram, sep="\n")
     for warning in warnings:
         stderr().print(f"warning: {warning}", style="yellow", soft_wrap=True)
     return COMMITTED
@@ -127,15 +123,12 @@ def _table(names: _ToolNames, limits: Limits) -> Table:
     return table
 
 
-def _rules(policy: Policy, budgets: ModelBudgets) -> list[str]:
-    """One line for each limit, budget and approval that applies to all agents."""
+def _rules(policy: Policy) -> list[str]:
+    """One line for each limit and approval that applies to all agents."""
     limits = policy.limits
     by_scope = {"saga": limits.saga, "session": limits.session, "day": limits.day}
     by_scope |= {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
     lines = [f"limit per {scope}: {_format_limit(limit)}" for scope, limit in by_scope.items() if limit.is_set]
-    for scope, budget in (("session", budgets.session), ("day", budgets.day)):
-        if budget != Budget():
-            lines.append(f"budget for model calls per {scope}: {budget}")
     return lines + [f"approval for {tool}: {rule}" for tool, rule in policy.approvals.items()]
 
 

@@ -211,7 +211,7 @@ def _builds(facts: InstallationFacts) -> Iterator[DoctorFinding]:
 def _redis(facts: InstallationFacts) -> Iterator[DoctorFinding]:
     """Check the cache. An unreachable Redis is only a warning, because sagas and conversations don't depend on it.
 
-    Without Redis, turns are slower, answers are not streamed, and the model rate limit applies to each process alone.
+    Without Redis, turns are slower, answers are not streamed, and rate limits apply to each process alone.
     """
     redis = facts.redis
     if isinstance(redis, str):

@@ -16,7 +16,7 @@ from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.exception_formatting import without_json
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.model_budgets import ModelUsage
+from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import (
     UNFINISHED,
     ApprovalRequest,

@@ -120,16 +120,16 @@ def test_a_worker_rejects_rates_that_would_have_no_effect(
 def test_the_doctor_reports_invalid_settings_as_findings(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("COUNTERMAND_MODEL_RATE", "fast")
+    monkeypatch.setenv("COUNTERMAND_ADMISSION_SECONDS", "fast")
     assert main.run(["doctor", "--json"]) == 1
-    monkeypatch.delenv("COUNTERMAND_MODEL_RATE")
+    monkeypatch.delenv("COUNTERMAND_ADMISSION_SECONDS")
     monkeypatch.setenv("COUNTERMAND_PAYLOAD_KEY", "short")
     assert main.run(["doctor"]) == 1
 
     first, *lines = capsys.readouterr().out.splitlines()
     (finding,) = json.loads(first)
     assert (finding["check"], finding["status"]) == ("settings", "error")
-    assert finding["found"] == "COUNTERMAND_MODEL_RATE='fast'"
+    assert finding["found"] == "COUNTERMAND_ADMISSION_SECONDS='fast'"
     assert lines[0] == "error   settings          COUNTERMAND_PAYLOAD_KEY"
     assert "openssl rand -base64 32" in lines[1]
 

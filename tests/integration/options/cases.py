@@ -10,7 +10,6 @@ from functools import partial
 from itertools import pairwise
 
 from countermand import Limit, Limits, Policy, Principal, Settings, Toolset
-from countermand.saga.model.model_budgets import Budget, ModelBudgets
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.records.search import SagaListItem
@@ -406,9 +405,6 @@ _WRAP = [
     *_shared("wrap"),
     of_effect("wrap.undeclared", "refuse", "tool:a, undeclared:b", calls("a")),
     of_effect("wrap.reads", ["undecl*"], "tool:a, undeclared:b", leaves("a", "b"), given={"wrap.undeclared": "refuse"}),
-    of_effect(
-        "wrap.budgets", ModelBudgets(session=Budget(tokens=1)), "tool:a, tool:b", calls("a"), policy=NOBODY_APPROVES
-    ),
     of_effect("wrap.progress", True, "tool:a", lambda trial: bool(trial.events), raises=SERVED),
     of_effect(
         "wrap.approvals",

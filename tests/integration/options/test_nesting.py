@@ -9,8 +9,7 @@ import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.runtime import Runtime
 
-from countermand import Countermand, CountermandError, Policy, Principal
-from countermand.saga.model.model_budgets import Budget, ModelBudgets
+from countermand import Countermand, CountermandError, Principal
 from tests.support.own_graphs import GO, THREAD, Desk, chain, simulated_settings
 
 
@@ -36,19 +35,6 @@ def test_an_inner_graph_or_block_may_repeat_the_outer_options(tmp_path: Path) ->
                 desk.book("room")
 
     assert (desk.made, desk.booked) == (["seat", "room"], ["room"])
-
-
-async def test_a_saga_that_a_subgraphs_budget_starts_has_its_policy(tmp_path: Path) -> None:
-    desk = Desk()
-    budgets = ModelBudgets(session=Budget(tokens=1000))
-
-    async with Countermand(settings=simulated_settings(tmp_path)) as sagas:
-        agent = sagas.wrap(chain(desk.agent("book:seat")), budgets=budgets, policy=Policy(tools=()))
-        # The order of a subgraph's callback handlers differs from run to run.
-        for _ in range(10):
-            await agent.ainvoke(GO)
-
-    assert desk.made == []
 
 
 def test_a_nested_run_may_inherit_an_idempotency_key_but_not_have_its_own(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from langchain_core.language_models import BaseChatModel
 from temporalio.client import Client
 
 from countermand.agents.chat.session_state import SendMessageRequest
-from countermand.saga.model.model_budgets import ModelCost
+from countermand.saga.model.model_usage import ModelCost
 from tests.support.models.own_team import chat_with
 from tests.support.models.signing_providers import SigningProviders, serve_signing_providers, signature_of
 

@@ -30,7 +30,6 @@ def commands(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Co
         "OPENAI_API_KEY": "not-a-real-key",
         "OPENAI_BASE_URL": f"{provider.url}/v1",
         "COUNTERMAND_MODEL_PRICES": str(prices),
-        "COUNTERMAND_MODEL_RATE": "50",
     }
     return Commands(folder / "state", environment)
 

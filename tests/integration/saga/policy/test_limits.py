@@ -176,7 +176,7 @@ async def test_a_day_with_more_purchases_than_a_payload_holds_counts_them_all(sa
         made = (
             ReservationResult(key=f"{run:_<60}{no}", place=ReservationState.HELD, price=cent) for no in range(10_000)
         )
-        day = day.carrying([*day.reserved, *made], day.used)
+        day = day.carrying([*day.reserved, *made])
     limits = (Limit(count=20_000), usd(20_000), Limit(count=20_001), usd(20_002))
     wanted = (ReservationRequest(key=str(no), price=cent, limit=limit) for no, limit in enumerate(limits))
 

@@ -17,7 +17,7 @@ from countermand.agents.models.prices import PricesInvalid, load_prices, usage_o
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.saga import CauseKind
-from countermand.saga.model.model_budgets import ModelCost, ModelUsage
+from countermand.saga.model.model_usage import ModelCost, ModelUsage
 from order_desk.inventory import quote_order
 from order_desk.toolset import DEMO
 from tests.support.model_server import Provider, serve_provider

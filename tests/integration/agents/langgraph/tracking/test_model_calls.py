@@ -1,10 +1,7 @@
 # LangGraph's graphs and states are partly untyped.
-# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""The model calls of a user's graph: audit entries, usage, budgets, the rate, cut answers and summaries."""
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownLambdaType=false
+"""The model calls of a user's graph: audit entries, usage, cut answers and summaries."""
 
-import asyncio
-import time
-import uuid
 from collections.abc import Iterable
 from typing import Any, Self
 
@@ -20,19 +17,14 @@ from langgraph.types import Command
 from pydantic import Field
 from typing_extensions import override
 
-from countermand import Budget, Countermand, ModelBudgets, Money, Principal, SagaReport, SagaRolledBack
+from countermand import Countermand, SagaReport, SagaRolledBack
 from countermand.agents import LedgerSummaryMiddleware
 from countermand.agents.chat.workflows.graph_turn import usage_in
-from countermand.saga import CauseKind
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import AuditEntry
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import verify
-from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.recovery.saga_reader import read_report
-from countermand.testing import until
 from tests.support.audit.audited_sagas import in_the_log
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Obedient, Scripted, chain
 
@@ -40,11 +32,8 @@ from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Obedient
 class Metered(Scripted):
     """Each answer uses 60 tokens."""
 
-    calls: list[float] = Field(default_factory=list[float])
-
     @override
     def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
-        self.calls.append(time.monotonic())
         result: Any = super()._generate(messages)
         result.generations[0].message.usage_metadata = {"input_tokens": 50, "output_tokens": 10, "total_tokens": 60}
         return result
@@ -63,25 +52,6 @@ async def logged(sagas: Countermand, report: SagaReport | None) -> list[AuditEnt
 
 def kinds(entries: Iterable[AuditEntry]) -> str:
     return " ".join(entry.kind for entry in entries)
-
-
-async def decide(sagas: Countermand, *, granted: bool, after: str = "") -> ApprovalRequest:
-    client, asked = await sagas.client(), list[ApprovalRequest]()
-    sagas_open = "WorkflowType IN ('ApplicationSaga', 'GraphTurn') AND ExecutionStatus = 'Running'"
-
-    async def is_asked() -> bool:
-        async for saga in client.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND {sagas_open}"):
-            report = await read_report(client, saga.id)
-            asked.extend(
-                each
-                for each in (report.approvals if report else ())
-                if each.rule.startswith("budget") and each.id > after
-            )
-        return bool(asked)
-
-    await until(is_asked)
-    await decide_approval(client, asked[0].id, granted=granted, by="grace")
-    return asked[0]
 
 
 @pytest.mark.real_temporal
@@ -120,62 +90,6 @@ def test_a_run_without_a_step_has_no_saga_but_a_served_turn_has_its_usage(sagas:
 
     assert sagas.report(agent.invoke(GO)) is None
     assert [str(chat.say("hi").usage["metered"]) for _ in range(2)] == ["1 request, 50 tokens in, 10 out"] * 2
-
-
-@pytest.mark.parametrize("edge", ["sync", "async"])
-async def test_a_used_up_budget_waits_for_a_person(sagas: Countermand, desk: Desk, edge: str) -> None:
-    model = Metered(script=["book:flight", "book:hotel"])
-    agent: Any = sagas.wrap(create_agent(model, [desk.book]), budgets=ModelBudgets(session=Budget(tokens=60)))
-    run = asyncio.create_task(asyncio.to_thread(agent.invoke, GO) if edge == "sync" else agent.ainvoke(GO))
-
-    first = await decide(sagas, granted=True)
-    await decide(sagas, granted=False, after=first.id)
-
-    with pytest.raises(SagaRolledBack, match="60 tokens per session for model calls is used up"):
-        await run
-    assert (first.args["used"], len(model.calls), desk.booked) == ("60 tokens", 2, [])
-
-
-@pytest.mark.parametrize("scope", ["thread", "conversation", "day"])
-async def test_a_budget_covers_runs_without_steps(sagas: Countermand, scope: str) -> None:
-    model, budget = Metered(script=[]), Budget(tokens=100)
-    agent: Any = sagas.wrap(
-        create_agent(model, checkpointer=InMemorySaver() if scope == "thread" else None),
-        budgets=ModelBudgets(day=budget) if scope == "day" else ModelBudgets(session=budget),
-        principal=Principal(tenant=uuid.uuid4().hex) if scope == "day" else None,
-    )
-    chat = sagas.chat(sagas.serve(agent, name="budgeted")) if scope == "conversation" else None
-
-    async def talk() -> None:
-        for _ in range(4):
-            await (chat.asay("hi") if chat else agent.ainvoke(GO, THREAD))
-
-    talking = asyncio.create_task(talk())
-    asked = await decide(sagas, granted=True)
-    await talking
-
-    assert (asked.args["used"], len(model.calls)) == ("120 tokens", 4)
-
-
-async def test_a_budget_in_money_needs_a_price_before_any_effect(sagas: Countermand, desk: Desk) -> None:
-    budgets = ModelBudgets(session=Budget(money=Money(amount=100, currency="usd")))
-    agent: Any = sagas.wrap(create_agent(Metered(script=["book:flight"]), [desk.book]), budgets=budgets)
-
-    with pytest.raises(SagaRolledBack, match="has no price in USD") as raised:
-        await agent.ainvoke(GO)
-
-    assert raised.value.report.cause is not None
-    assert (raised.value.report.cause.kind, desk.made) == (CauseKind.INVALID, [])
-
-
-async def test_the_model_rate_holds_without_redis(sagas: Countermand) -> None:
-    model = Metered(script=[])
-    async with Countermand(name="rated", settings=sagas.settings.model_copy(update={"model_rate": 10})) as rated:
-        agent: Any = rated.wrap(create_agent(model))
-        began = time.monotonic()
-        await asyncio.gather(asyncio.to_thread(agent.invoke, GO), *(agent.ainvoke(GO) for _ in range(5)))
-
-    assert max(model.calls) - began >= 0.5
 
 
 async def test_the_calls_of_a_cut_answer_are_refused_and_can_be_made_again(sagas: Countermand, desk: Desk) -> None:
