@@ -51,8 +51,6 @@ nav:
   - Guides to tools:
       - docs/guides/write-a-tool.md
       - docs/guides/mcp-tools.md
-      - docs/guides/sql-tools.md
-      - docs/guides/file-tools.md
       - docs/guides/real-providers.md
       - docs/guides/long-transactions.md
       - docs/guides/scripts.md
@@ -77,9 +75,7 @@ nav:
   - Examples:
       - examples/README.md
       - examples/order_desk/README.md
-      - examples/retail_desk/README.md
       - examples/issue_tracker/README.md
-      - examples/coding_agent/README.md
       - examples/chat_server/README.md
       - examples/supervisor/README.md
       - examples/against_test_mode.md

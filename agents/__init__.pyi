@@ -1,4 +1,3 @@
-from countermand.agents.chat.served_graph import ServedGraph as ServedGraph
 from countermand.agents.chat.turn_io import TurnResult as TurnResult
 from countermand.agents.langgraph.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.langgraph.builtin_tools import run_script as run_script

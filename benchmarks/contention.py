@@ -1,6 +1,5 @@
 """What sharing data costs, each figure paired in one run, with the default options and the audit log.
 
-``throughput_ratio``: sagas that sell from one hot counter, against the same sagas on separate rows.
 ``locked_throughput_ratio``: sagas that take a lock on separate keys, against the same sagas without locks.
 ``lock_ratio``: the latency that taking and releasing a free lock adds, against that of one more ordinary step.
 """
@@ -8,7 +7,6 @@
 import argparse
 import asyncio
 import json
-import os
 import tempfile
 from datetime import timedelta
 from pathlib import Path
@@ -17,7 +15,6 @@ from time import perf_counter
 from uuid import uuid4
 
 from keys import create_keys
-from sqlalchemy import create_engine
 from temporalio.client import Client
 
 from countermand import (
@@ -36,24 +33,15 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.worker import build_worker
 from countermand.saga import AuditLog, PlannedSaga, SagaOptions
 from countermand.testing.servers import temporal_local
-from countermand.tools.sql import Database, Rows, sql_tool
 
 CONCURRENCY = 32
 PATIENT = Execution(timeout=timedelta(minutes=2))
-STOCK = Database("BENCHMARK_DATABASE")
 
 
 class Item(FrozenModel):
-    """A row of the stock."""
+    """What a saga locks."""
 
     no: int
-
-
-@sql_tool(STOCK, cost="free")
-def sell(rows: Rows, args: Item) -> Item:
-    """Take one from the stock."""
-    rows.add("bench_stock", args.no, stock=-1)
-    return args
 
 
 @compensable(undo=lambda: None, execution=PATIENT)
@@ -79,12 +67,12 @@ async def seconds_of(client: Client, *tools: str, no: int = 0) -> float:
     return perf_counter() - began
 
 
-async def throughput(client: Client, each: int, tool: str, *, hot: bool = False) -> float:
+async def throughput(client: Client, each: int, tool: str) -> float:
     """Sagas per second. Each stays open for another step after that of the tool."""
 
     async def customer(no: int) -> None:
         for _ in range(each):
-            await seconds_of(client, tool, "ordinary", no=0 if hot else no)
+            await seconds_of(client, tool, "ordinary", no=no)
 
     began = perf_counter()
     await asyncio.gather(*map(customer, range(CONCURRENCY)))
@@ -93,16 +81,12 @@ async def throughput(client: Client, each: int, tool: str, *, hot: bool = False)
 
 async def one_round(client: Client, size: int, *, order: int) -> dict[str, float]:
     """Measure all pairs; with an ``order`` of -1, the second of a pair comes first."""
-    rates = {hot: await throughput(client, size, "sell", hot=hot) for hot in (True, False)[::order]}
     by_tool = {tool: await throughput(client, size, tool) for tool in ("locking", "ordinary")[::order]}
     plans = (["ordinary"], ["ordinary"] * 3, ["locking"])
     samples = [[await seconds_of(client, *plan) for plan in plans] for _ in range(8 * size)]
     base, longer, locked = (1000 * median(seconds) for seconds in zip(*samples, strict=True))
     step_ms, lock_ms = (longer - base) / 2, locked - base
     return {
-        "hot_per_second": rates[True],
-        "separate_per_second": rates[False],
-        "throughput_ratio": rates[True] / rates[False],
         "locked_per_second": by_tool["locking"],
         "unlocked_per_second": by_tool["ordinary"],
         "locked_throughput_ratio": by_tool["locking"] / by_tool["ordinary"],
@@ -112,19 +96,13 @@ async def one_round(client: Client, size: int, *, order: int) -> dict[str, float
     }
 
 
-async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[float]]:
+async def measure(folder: Path, *, quick: bool) -> dict[str, list[float]]:
     """Each figure's value in each round."""
-    os.environ[STOCK.variable] = url
-    with create_engine(url).begin() as connection:
-        connection.exec_driver_sql("DROP TABLE IF EXISTS bench_stock")
-        connection.exec_driver_sql("CREATE TABLE bench_stock (id int PRIMARY KEY, stock int CHECK (stock >= 0))")
-        for no in range(CONCURRENCY):
-            connection.exec_driver_sql(f"INSERT INTO bench_stock VALUES ({no}, 1000000)")  # noqa: S608 - a number
     create_keys(folder)
-    tools = Toolset(sell, ordinary, locking)
+    tools = Toolset(ordinary, locking)
     plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
-        await seconds_of(client, "sell")
+        await seconds_of(client, "ordinary")
         await throughput(client, 1, "locking")
         rounds = [await one_round(client, 2 if quick else 6, order=(-1) ** no) for no in range(3 if quick else 6)]
     return {name: [round(figures[name], 2) for figures in rounds] for name in rounds[0]}
@@ -133,14 +111,11 @@ async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[floa
 def main() -> None:
     """Run the benchmark, and print its figures."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--database", help="the URL of a scratch database; by default a new SQLite file")
     parser.add_argument("--quick", action="store_true", help="run fewer sagas and rounds")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        rounds = asyncio.run(
-            measure(options.database or f"sqlite:///{folder}/stock.db", Path(folder), quick=options.quick)
-        )
+        rounds = asyncio.run(measure(Path(folder), quick=options.quick))
     medians = {name: median(values) for name, values in rounds.items()}
     lines = (f"{name}: {value:.2f}" for name, value in medians.items())
     print(json.dumps({**medians, "rounds": rounds}) if options.json else "\n".join(lines))

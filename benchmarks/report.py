@@ -59,7 +59,6 @@ FIGURES = (
     Figure("A batch, 500 ms model: throughput", "batch.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95),
     Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.3),
-    Figure("One hot counter: throughput", "contention.py", "throughput_ratio", 0.8),
     Figure("Locks on separate keys: throughput", "contention.py", "locked_throughput_ratio", 0.7),
     Figure("A free lock: latency", "contention.py", "lock_ratio", 2),
     Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),

@@ -24,7 +24,6 @@ from typing import Any, Literal, cast, get_args
 from pydantic import BaseModel
 
 from countermand.saga.execution.results import log_for_saga
-from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     ClassifiedFault,
@@ -97,7 +96,6 @@ class ToolDeclaration:
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
         access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
             A ``compensable`` tool with ``read=`` has both.
-        preview: For the SQL and file tools: shows what the undo of a committed call would do.
     """
 
     effect: EffectKind
@@ -113,7 +111,6 @@ class ToolDeclaration:
     record: Callable[[Any], object] | None = None
     forwards: bool = False
     access: ObjectAccessors | None = None
-    preview: Callable[[StepContext], Awaitable[UndoPreview]] | None = None
 
     @property
     def can_look_up(self) -> bool:
@@ -238,8 +235,6 @@ def complete(bare: ToolSpec, declared: ToolDeclaration, results: ResultSerialize
     cost = declared.cost
     if isinstance(cost, Cost):
         cost = replace(cost, price=_price(bare, cost.price))
-    if declared.preview is not None:
-        tool = _with_preview(tool, declared.preview)
 
     options = declared.options
     if declared.access is not None and undo is None:
@@ -468,7 +463,7 @@ def _as_undo_result(returned: object, args: BaseModel, *, effect_is_known: bool)
     return returned if isinstance(returned, UndoResult) else UndoResult(effective=True)
 
 
-# The probe, the price and the preview.
+# The probe and the price.
 
 
 def _with_probe(tool: ToolSpec, function: Function, results: ResultSerializer) -> ToolSpec:
@@ -529,12 +524,3 @@ def _price(tool: ToolSpec, function: Function) -> Callable[[BaseModel], Awaitabl
         return Money.model_validate(await callback(values_for(args)))
 
     return price
-
-
-def _with_preview(tool: ToolSpec, preview_call: Callable[[StepContext], Awaitable[UndoPreview]]) -> ToolSpec:
-    """Attach a SQL or file tool's preview. It needs only the context, since it finds its record by the step's key."""
-
-    async def preview(call: StepContext, _args: BaseModel, _result: BaseModel | None) -> UndoPreview:
-        return await preview_call(call)
-
-    return replace(tool, preview=preview)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from typing_extensions import Unpack
 
-from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool_options import Cost, Guarantees, ToolOptions
@@ -92,10 +91,6 @@ class ToolDecorator:
 
     def __init__(self, declared: ToolDeclaration) -> None:
         self._declared = declared
-
-    def with_preview(self, preview: Callable[[StepContext], Awaitable[UndoPreview]]) -> "ToolDecorator":
-        """For the SQL and file tools: return a copy that uses ``preview`` to preview the undo of a committed call."""
-        return ToolDecorator(replace(self._declared, preview=preview))
 
     @overload
     def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...

@@ -1,6 +1,6 @@
 """tau2's retail tools as a provider that outlives its caller. Each case has its own copy of the database.
 
-The tools have no undo. The provider adds what Countermand's SQL kit adds to a database: by key, the rows before a call.
+The tools have no undo. The provider adds one: it keeps the rows before each call, by the call's key.
 """
 
 import json

@@ -28,15 +28,13 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.toolset import Toolset, bound
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import ReserveSlot
 from countermand.saga.recovery.backup_restore import check_not_restored
 from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.settings import Queues, Settings, rates_in
-from countermand.tools.adapters.call_context import record_retention
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
-from countermand.tools.files import delete_expired_copies
 
 _EXPIRE_EVERY = timedelta(hours=1)
 
@@ -72,11 +70,10 @@ async def serving(
 
         cache = ContextCache(redis)
         # These set context variables for the activities: where a session's facts are cached, which model files may be
-        # opened, which sandbox runs scripts, and how long tools keep what their undos need.
+        # opened, and which sandbox runs scripts.
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
-        stack.enter_context(bound(record_retention, audit.record_retention))
 
         prices = await asyncio.to_thread(load_prices, settings.model_prices)
         rate_limits: dict[str, ReserveSlot] = {}
@@ -145,9 +142,8 @@ def _provider_rate_limits(redis: RedisConnection, settings: Settings) -> dict[st
 
 
 async def _keep_deleting_expired(checkpoints: SqlCheckpointer, retention: timedelta) -> None:
-    """Periodically delete the idle conversations and the saved files that have expired, until cancelled."""
+    """Periodically delete the idle conversations that have expired, until cancelled."""
     while True:
-        await asyncio.to_thread(delete_expired_copies, retention)
         try:
             await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)
         except AuditError as error:

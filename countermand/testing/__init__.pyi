@@ -7,7 +7,6 @@ from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
 from countermand.saga.model.toolset_extensions import FaultSwitch as FaultSwitch
 from countermand.saga.model.toolset_extensions import SimulatorState as SimulatorState
-from countermand.testing.databases import database_rows as database_rows
 from countermand.testing.fault_check import CheckFailed as CheckFailed
 from countermand.testing.fault_check import acheck as acheck
 from countermand.testing.fault_check import check as check
@@ -16,4 +15,3 @@ from countermand.testing.isolation import isolated as isolated
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until
-from countermand.tools.loading import load_tools as load_tools

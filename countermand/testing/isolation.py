@@ -37,7 +37,7 @@ def isolated(sagas: Countermand) -> Generator[Countermand]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="countermand-")))
         create_development_key(folder)
-        # The file tools and the audit log read these from the environment, not from the settings.
+        # The audit log and any new ``Settings`` read these from the environment.
         stack.enter_context(_variable(f"{PREFIX}STATE_FOLDER", str(folder)))
         if os.environ.get(TEST_FOLDER):
             # Under pytest, any new ``Settings`` takes its state folder from this variable, and ignores the one above.

@@ -561,7 +561,7 @@ async def _record_manual_undo(step: SagaStep, decision: ResidualDecision) -> str
     if answer in {ProbeAnswer.LANDED, ProbeAnswer.INCOMPLETE}:
         return (
             f"not recorded: the probe of {step.tool.name} still finds the effect. If it can't see an undo by hand, "
-            "as that of a SQL tool can't, run 'countermand saga resolve' with --despite-probe"
+            "run 'countermand saga resolve' with --despite-probe"
         )
 
     is_confirmed = answer is ProbeAnswer.NOT_LANDED

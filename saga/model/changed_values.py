@@ -19,7 +19,7 @@ _LONGEST_REFERENCE = 100
 
 
 class ChangedValue(FrozenModel):
-    """A field, column or file that a call has changed. Its values may be large or secret, so digests stand for them.
+    """A field that a call has changed. Its values may be large or secret, so digests stand for them.
 
     Attributes:
         id: The same for each call that changes it.

@@ -18,7 +18,7 @@ _MOST_SHOWN = 10
 
 
 class FieldDifference(FrozenModel):
-    """One field, column or file in a conflict. Its values are masked, and long ones are cut.
+    """One field in a conflict. Its values are masked, and long ones are cut.
 
     Attributes:
         name: Its name; empty for an object as a whole.

@@ -89,7 +89,7 @@ class Execution:
     Args:
         timeout: The time limit of one attempt. By default it is 10 seconds, or five minutes for an effect that has
             neither a key nor a probe. A read that a graph runs without its saga has none.
-        lock_timeout: How long a call waits for rows, or for one holder of a lock, before it is refused as busy. A read
+        lock_timeout: How long a call waits for one holder of a lock before it is refused as busy. A read
             can't set it.
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline, and any other error gets at most three attempts.

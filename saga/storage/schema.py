@@ -44,9 +44,7 @@ class VersionedSchema:
         stored = self._stored_version(connection)
         if stored is None:
             # A new database skips the migrations, since Alembic takes longer to import than a short script runs.
-            # Write the version first. On MySQL, other processes see each table at once, and tables without a version
-            # would look like those of an old release.
-            self.version_table.create(connection, checkfirst=True)
+            self.version_table.create(connection)
             connection.execute(insert(self.version_table).values(version_num=str(self.version)))
         elif stored < self.version:
             self.migrate(connection)
@@ -85,10 +83,7 @@ class VersionedSchema:
                 "version finish its sagas, and then use a new database, or move the state folder away"
             )
 
-        stored: str | None = connection.scalar(select(self.version_table))
-        # The version's table was created, but its row is not written yet. On MySQL, those are two transactions.
-        if stored is None:
-            return None
+        stored: str = connection.execute(select(self.version_table)).scalar_one()
         if not stored.isdecimal() or int(stored) > self.version:
             raise SchemaMismatch(
                 f"its tables have version {stored}, and this program knows only {self.version}: upgrade Countermand"

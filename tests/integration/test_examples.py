@@ -26,7 +26,7 @@ from countermand import Countermand, FrozenModel, compensable
 from countermand.testing import ScriptedModel, isolated
 
 ROOT = Path(__file__).parents[2]
-ENTRY_POINTS = "Countermand wrap transaction serve chat arun_batch compensable irreversible read_only acheck sql_tool"
+ENTRY_POINTS = "Countermand wrap transaction serve chat arun_batch compensable irreversible read_only acheck"
 
 
 def examples() -> Iterator[tuple[str, str]]:
@@ -74,9 +74,7 @@ def application() -> Generator[dict[str, Any]]:
         """Book a flight."""
         return airline.book(city)
 
-    packages = map(
-        import_module, ("countermand", *(f"countermand.{name}" for name in ("saga", "agents", "testing", "tools.sql")))
-    )
+    packages = map(import_module, ("countermand", *(f"countermand.{name}" for name in ("saga", "agents", "testing"))))
     names = {name: getattr(package, name) for package in packages for name in package.__all__}
     for known in (timedelta, create_agent, AIMessage, BaseMessage, InMemorySaver, Command, Client, Worker):
         names[known.__name__] = known

@@ -22,7 +22,7 @@ PUBLIC = {
         read_only restorable
     """,
     "countermand.agents": """
-        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware ServedGraph SharedState
+        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware SharedState
         TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
@@ -33,14 +33,13 @@ PUBLIC = {
         SagaFailed SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """
-        EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError ToolSpec derive_key
+        EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError derive_key
     """,
     "countermand.operations": """
         AuditSigner InvalidCompletion NoSuchResidual NotRevocable ResidualAction ResidualDecision ResidualsUnresponsive
         StepCompletion complete decide revocation_lines revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
-    "countermand.tools.files": "undoable",
     "countermand.tools.providers.aws": """
         AwsAccount LaunchSpec LaunchedInstances TOOLS await_load_balancer balance_instances find_launch launch
         launch_instances list_instances read_host_name route_host_name terminate use_account
@@ -50,10 +49,9 @@ PUBLIC = {
         CardPayment ChargeRequest StripeAccount TOOLS authorize capture_card_payment find_authorization
         hold_card_payment list_holds release use_account
     """,
-    "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
-        SimulatorState acheck check database_rows isolated load_model load_tools simulator_url temporal_local
+        SimulatorState acheck check isolated load_model simulator_url temporal_local
         temporal_skipping until
     """,
 }
@@ -65,7 +63,7 @@ UNEXPORTED = """
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
-    TransactionBlock TurnOutcome WorkflowSaga
+    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

@@ -12,7 +12,6 @@ from tests.support.providers import (
     row_tools,
     unfenced_tools,
 )
-from tests.support.sql import shop as sql_shop
 
 SHARED = Toolset(
     BUILTIN,
@@ -23,7 +22,6 @@ SHARED = Toolset(
     custom_toolset.TOOLS,
     faulty_tools.TOOLS,
     row_tools.TOOLS,
-    sql_shop.TOOLS,
     unfenced_tools.TOOLS,
     graph="tests.support.models.desks:PARTIAL_ORDERS",
     examples=DEMO.examples,

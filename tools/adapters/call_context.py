@@ -49,8 +49,6 @@ _NOT_RECORDED = ""
 application_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("application_loop", default=None)
 """In an activity of an application: the event loop of the user's own code, if it has one."""
 
-record_retention: ContextVar[timedelta] = ContextVar("record_retention", default=timedelta())
-"""In a call: for how long its saga can be revoked, so that a tool keeps what its undo needs. Zero if unknown."""
 
 _BLOCKED_AFTER = 1.0
 """Seconds until the application's loop counts as blocked. It may be waiting for this undo, in a sync ``with``."""

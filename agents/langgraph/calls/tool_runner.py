@@ -32,7 +32,7 @@ from countermand.saga.model.pending import Failed
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import EffectKind, StepContext
 from countermand.saga.pipeline.spans import as_current
-from countermand.tools.adapters.call_context import CapturedCallContext, record_retention
+from countermand.tools.adapters.call_context import CapturedCallContext
 from countermand.tools.adapters.internals import is_async
 from countermand.tools.adapters.result_serialization import UntypedResult
 from countermand.tools.adapters.saga_tool import ToolInvocation, content_of
@@ -91,16 +91,15 @@ class ToolRunner:
 
     def job(self, invocation: ToolInvocation, step: StepContext) -> CallerJob[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
-        # These belong to the activity, whose context the caller's thread does not have.
+        # The span belongs to the activity, whose context the caller's thread does not have.
         span = get_current_span()
-        retention = record_retention.get()
 
         def run() -> BaseModel:
-            with as_current(span), bound(record_retention, retention), self._attempting() as attempt:
+            with as_current(span), self._attempting() as attempt:
                 return self._record(attempt, invocation, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), bound(record_retention, retention), self._attempting() as attempt:
+            with as_current(span), self._attempting() as attempt:
                 return self._record(attempt, invocation, await invocation.arun(step))
 
         # A read that hangs can be left behind.

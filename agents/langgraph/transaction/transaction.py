@@ -380,8 +380,7 @@ class Transaction:
         """Raise ``ToolDeclarationError`` if the saga has used another tool of the same name, and could confuse the two.
 
         A saga finds an undo or a probe by its tool's name, so two tools may share a name only if they share those
-        functions, as the file tools of two folders do. A queued call is itself found by name, and could run the wrong
-        tool.
+        functions. A queued call is itself found by name, and could run the wrong tool.
         """
         tool = definition.tool
         first = self._tools.setdefault(tool.name, definition)

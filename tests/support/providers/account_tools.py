@@ -5,7 +5,8 @@ from pathlib import Path
 
 from countermand import FrozenModel, ProbeResult, StepContext, UndoResult, compensable
 from countermand.saga.model.tool_options import Guarantees
-from countermand.tools import ProbeAnswer, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.tools import ProbeAnswer
 
 FOLDER = Path(__file__).resolve().parent
 """The sandbox forbids ``resolve``."""

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from temporalio.client import WorkflowHandle
 
-from countermand import Execution, FrozenModel, PlannedStep, SagaReport, StepContext, ToolRefused, Toolset, read_only
+from countermand import Execution, FrozenModel, PlannedStep, SagaReport, StepContext, ToolRefused, read_only
 from countermand.saga.workflows.planned_saga import PlannedSaga
 from tests.support.sagas.env import SagaEnv
 
@@ -58,6 +58,3 @@ async def paused_after(env: SagaEnv, first: PlannedStep, *later: PlannedStep) ->
     saga = await env.start_plan(first, pause.step, *later)
     await pause.reached.wait()
     return saga, pause
-
-
-TOOLS = Toolset(pause_saga)

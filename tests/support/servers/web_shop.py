@@ -11,7 +11,7 @@ import pytest
 from pydantic import JsonValue
 
 from countermand import Countermand, Policy
-from countermand.agents import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import AcceptedTurn
 from tests.support.servers.callers import EVERYONE, access_for, bearer
 from tests.support.servers.web_servers import Served, serve, with_policy

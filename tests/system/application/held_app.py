@@ -22,7 +22,7 @@ from langchain_core.tools import tool
 from typing_extensions import override
 
 from countermand import Countermand, Execution, Guarantees, StepContext, ToolRefused, compensable
-from countermand.agents import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from tests.support.own_graphs import Scripted
 
 KINDS = ("agent", "supervisor", "deep")

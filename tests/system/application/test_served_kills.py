@@ -16,7 +16,8 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Countermand, Settings
-from countermand.agents import ServedGraph, TurnResult
+from countermand.agents import TurnResult
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.testing import until

@@ -10,7 +10,7 @@ from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionSta
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand import Plan, SagaReport
-from countermand.agents import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.graph_state import describe_graph
 from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn

@@ -11,8 +11,9 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
 from countermand import Agent, Countermand, IdempotencyError, Team, irreversible
-from countermand.agents import ServedGraph, TurnResult
+from countermand.agents import TurnResult
 from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until

@@ -32,8 +32,8 @@ from countermand import (
     compensable,
     read_only,
 )
-from countermand.agents import ServedGraph
 from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.application.conversation import Conversation
 from countermand.saga.model.reports import ApprovalRequest, SagaReport

@@ -11,7 +11,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
 
 from countermand import Countermand, KeepOpenMiddleware, Principal
-from countermand.agents import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
 from tests.integration.agents.langgraph.transaction.test_long_runs import Bank

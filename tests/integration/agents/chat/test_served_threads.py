@@ -34,7 +34,7 @@ from temporalio.client import Client
 from typing_extensions import override
 
 from countermand import Countermand, Policy, Principal, Trust, compensable, read_only
-from countermand.agents import ServedGraph
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.transaction.run_recorder import read_runs

@@ -12,14 +12,11 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, cast
+from typing import Any
 
 import pytest
-from deepagents.backends import FilesystemBackend
-from deepagents.middleware import FilesystemMiddleware
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
-from pydantic import BaseModel
 
 from countermand import (
     Countermand,
@@ -40,19 +37,8 @@ from countermand.saga.revocation.client import RevocationReport, read_status, re
 from countermand.saga.revocation.job import JobPhase
 from countermand.saga.revocation.preview import ExpectedOutcome
 from countermand.tools.adapters.saga_tool import SagaTool
-from countermand.tools.files import undoable
-from countermand.tools.sql import Database, Rows, sql_tool
 from tests.support.own_graphs import GO, Desk, asks, says, simulated_settings
 from tests.support.tracker import Issue, Tracker
-
-
-class Ticket(BaseModel):
-    id: int | None
-    title: str | None
-
-
-class Transfer(BaseModel):
-    amount: int
 
 
 class Team:
@@ -363,59 +349,6 @@ def test_a_persons_change_that_only_looks_like_the_sagas_own_is_not_deleted(team
     assert ([*outcomes(report).values()], team.tracker.issues[3]["body"]) == (["needs_attention"], "text")
 
 
-def test_sql_rows_are_previewed(team: Team, tmp_path: Path) -> None:
-    with closing(sqlite3.connect(tmp_path / "desk.db", isolation_level=None, check_same_thread=False)) as database:
-        database.executescript("""
-            CREATE TABLE tickets (id INTEGER PRIMARY KEY, title TEXT);
-            CREATE TABLE notes (id INTEGER PRIMARY KEY, ticket INTEGER REFERENCES tickets(id));
-            INSERT INTO tickets VALUES (1, 'first'), (2, 'second');
-        """)
-
-        @sql_tool(Database("DESK_DATABASE", default=f"sqlite:///{tmp_path}/desk.db"))
-        def change(rows: Rows, args: Ticket) -> Ticket:
-            """Retitle a ticket, open one without an id, or add a note to one without a title."""
-            if args.id is None:
-                return rows.insert("tickets", title=args.title).to(Ticket)
-            if args.title is None:
-                rows.insert("notes", ticket=args.id)
-            else:
-                rows.update("tickets", args.id, title=args.title)
-            return args
-
-        team.sagas.add(change)
-        calls = [(1, "bad"), (1, "worse"), (2, "bad"), (None, "new"), (3, None), (None, "noted by a person")]
-        sagas = [team.commit(partial(change.invoke, {"id": id_, "title": title})) for id_, title in calls]
-        database.executescript("UPDATE tickets SET title = 'theirs' WHERE id = 2; INSERT INTO notes VALUES (9, 4)")
-        committed = [*database.iterdump()]
-
-        preview = team.preview()
-
-        assert [outcomes(preview)[saga] for saga in sagas] == ["undo", "undo", "conflict", "undo", "undo", "conflict"]
-        assert [*database.iterdump()] == committed
-        team.confirm(preview)
-        titles = [title for (title,) in database.execute("SELECT title FROM tickets")]
-        assert titles == ["first", "theirs", "noted by a person"]
-
-
-def test_a_credit_is_revoked_after_the_debit_that_has_used_it(team: Team, tmp_path: Path) -> None:
-    with closing(sqlite3.connect(tmp_path / "bank.db", isolation_level=None)) as database:
-        database.execute("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER CHECK (balance >= 0))")
-        database.execute("INSERT INTO accounts VALUES (1, 0)")
-
-        @sql_tool(Database("BANK_DATABASE", default=f"sqlite:///{tmp_path}/bank.db"))
-        def transfer(rows: Rows, args: Transfer) -> Transfer:
-            """Change the balance."""
-            rows.add("accounts", 1, balance=args.amount)
-            return args
-
-        team.sagas.add(transfer)
-        for amount in (10, -10):
-            team.commit(partial(transfer.invoke, {"amount": amount}))
-
-        assert team.confirm(team.preview()).done.sagas == {"compensated": 2}
-        assert database.execute("SELECT balance FROM accounts").fetchall() == [(0,)]
-
-
 def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_already(team: Team) -> None:
     team.retitle(1, "bad")
     team.retitle(2, "bad")
@@ -442,29 +375,6 @@ def test_the_preview_of_the_last_saga_has_only_the_saga_that_is_then_revoked(tea
     )
     assert team.titles == ["first", "second"]
     assert str(team.preview(last=True)) == "No saga will be undone."
-
-
-def test_files_are_previewed(team: Team, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COUNTERMAND_TEST_FOLDER", str(tmp_path / "state"))
-    (root := tmp_path / "project").mkdir()
-    middleware = undoable(FilesystemMiddleware(backend=FilesystemBackend(root, virtual_mode=True)))
-    write, edit = (next(tool for tool in middleware.tools if tool.name == name) for name in ("write_file", "edit_file"))
-    team.sagas.add(cast("SagaTool", write), cast("SagaTool", edit))
-
-    def run(tool: str, **args: object) -> str:
-        agent = create_agent(says(asks(tool, **args), "Done."), [write, edit])
-        report = team.sagas.report(team.sagas.wrap(agent, principal=Principal(user=team.user)).invoke(GO))
-        return report.id if report else ""
-
-    written = run("write_file", file_path="/a.txt", content="one")
-    edited = run("edit_file", file_path="/a.txt", old_string="one", new_string="two")
-    spoiled = run("write_file", file_path="/b.txt", content="one")
-    (root / "b.txt").write_text("theirs")
-
-    report = team.confirm(team.preview())
-
-    assert outcomes(report) == {spoiled: "conflict", edited: "compensated", written: "compensated"}
-    assert [file.name for file in root.iterdir()] == ["b.txt"]
 
 
 def test_runs_without_a_checkpointer_are_chosen_by_their_thread(team: Team) -> None:

@@ -12,8 +12,8 @@ from pydantic import BaseModel, JsonValue, field_validator
 from temporalio.client import Client
 
 from countermand import SagaState, compensable
-from countermand.agents import ServedGraph
 from countermand.agents.chat.client import ToolNotServed
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.tool_options import Execution

@@ -1,6 +1,6 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false
-"""SQL tools and a toolset's tools go into a graph as they are, and MCP tools once they are declared."""
+"""A toolset's tools go into a graph as they are, and MCP tools once they are declared."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager
@@ -25,15 +25,21 @@ from countermand.tools.providers import stripe
 from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account
 from order_desk.testing import WorldUnderTest
-from tests.integration.tools.sql.conftest import other, url
 from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.own_graphs import GO, Scripted, chain, settings_for
-from tests.support.sql.bank import SCHEMA, update_balance
-from tests.support.sql.calls import OtherProgram
-
-__all__ = ["other", "url"]
 
 Graph = Callable[[Sequence[BaseTool], str, JsonObject], Any]
+
+
+class Posting(FrozenModel):
+    account: int
+    amount: int
+
+
+@compensable(undo=lambda: None, cost="free")
+async def update_balance(_call: StepContext, args: Posting) -> Posting:
+    """Add to a balance by reading and writing it."""
+    return args
 
 
 class Calling(Scripted):
@@ -83,19 +89,6 @@ async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable
     with pytest.raises(SagaRolledBack):
         await run()
     return seen[0]
-
-
-@pytest.mark.real_temporal
-async def test_a_sql_tool_is_rolled_back(sagas: Countermand, graph: Graph, other: OtherProgram) -> None:
-    other.run(SCHEMA)
-    other.run("INSERT INTO accounts VALUES (1, 100)")
-
-    async def balances() -> object:
-        return other.column("SELECT balance FROM accounts")
-
-    before = await roll_back(sagas, graph([update_balance], "update_balance", {"account": 1, "amount": 5}), balances)
-
-    assert (before, await balances()) == ([105], [100])
 
 
 async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop: Shop) -> None:

@@ -4,30 +4,35 @@
 
 import os
 
+import psycopg
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
-from pydantic import BaseModel
 from typing_extensions import override
 
-from countermand import Countermand
+from countermand import Countermand, restorable
 from countermand.testing import OfflineModel
-from countermand.tools.sql import Database, Rows, sql_tool
 from tests.support.servers.third_party import OWNER
 from tests.system.tools.restorable.sites import Gitea, example_of
 
-DATABASE = Database("ISSUES_DATABASE")
 REPOSITORY = "relabelled"
 
 
-class Retitled(BaseModel):
-    number: int
-    title: str
+def read_issue(number: int) -> dict[str, str] | None:
+    with psycopg.connect(os.environ["ISSUES_DATABASE"]) as database:
+        row = database.execute("SELECT title FROM issues WHERE number=%s", (number,)).fetchone()
+    return {"title": row[0]} if row else None
 
 
-@sql_tool(DATABASE)
-def retitle(rows: Rows, args: Retitled) -> Retitled:
+def write_issue(number: int, value: dict[str, str]) -> None:
+    with psycopg.connect(os.environ["ISSUES_DATABASE"]) as database:
+        database.execute("UPDATE issues SET title=%s WHERE number=%s", (value["title"], number))
+
+
+@restorable(read=read_issue, write=write_issue, fields=["title"])
+def retitle(number: int, title: str) -> str:
     """Change the title of an issue."""
-    return rows.update("issues", args.number, title=args.title).to(Retitled)
+    write_issue(number, {"title": title})
+    return "retitled"
 
 
 class BadPrompt(OfflineModel):

@@ -68,7 +68,7 @@ async def postgresql() -> AsyncGenerator[Issues]:
         with psycopg.connect(dsn(port), autocommit=True) as database:
             database.execute("CREATE TABLE issues (number INTEGER PRIMARY KEY, title TEXT)")
             yield Issues(
-                {"ISSUES_DATABASE": dsn(port).replace("postgresql:", "postgresql+psycopg:")},
+                {"ISSUES_DATABASE": dsn(port)},
                 lambda number: database.execute("INSERT INTO issues VALUES (%s, %s)", (number, f"issue {number}")),
                 lambda number, title: database.execute("UPDATE issues SET title=%s WHERE number=%s", (title, number)),
                 lambda: dict(database.execute("SELECT number, title FROM issues").fetchall()),

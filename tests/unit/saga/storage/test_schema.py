@@ -14,7 +14,6 @@ from countermand.saga.audit.database import LOG_SCHEMA, SALT_SCHEMA
 from countermand.saga.model.errors import AuditError
 from countermand.saga.storage.database import open_database
 from countermand.saga.storage.schema import VersionedSchema
-from countermand.tools.sql.bookkeeping import SCHEMA as JOURNAL_SCHEMA
 
 FIRST = 'revision = "1"\ndown_revision = None\ndef upgrade(): raise AssertionError\n'
 SECOND = """
@@ -48,7 +47,7 @@ def execute(path: Path, statement: str) -> list[object]:
 def assert_migrations_lead_to_the_tables(url: str) -> None:
     engine = create_engine(url)
     with engine.begin() as connection:
-        for schema in (LOG_SCHEMA, SALT_SCHEMA, CHECKPOINT_SCHEMA, JOURNAL_SCHEMA):
+        for schema in (LOG_SCHEMA, SALT_SCHEMA, CHECKPOINT_SCHEMA):
             schema.migrate(connection)
             schema.check(connection)
             context = MigrationContext.configure(connection, opts={"version_table": schema.version_table.name})

@@ -32,8 +32,8 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.agents import ServedGraph
 from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.saga_reader import read_report

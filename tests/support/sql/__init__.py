@@ -1,1 +1,0 @@
-"""Databases, and SQL tools over them."""
