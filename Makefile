@@ -159,9 +159,9 @@ proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and
 
 ##@ Releases and maintenance
 
-freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.5
+freeze: $(DEV) ## record the histories, databases and bundles of a new release: RELEASE=0.6
 	$(BIN)/python -m tests.integration.compatibility.record \
-		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.5))
+		tests/integration/compatibility/releases/$(or $(RELEASE),$(error name it, as in: make freeze RELEASE=0.6))
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (70 minutes, on an idle machine)
 	$(BIN)/python benchmarks/report.py

@@ -256,23 +256,6 @@ def _one_name(app: str) -> str:
     return app
 
 
-_REMOVED = {
-    "tools": f"name your application in {PREFIX}APP",
-    "graph": f"name your application in {PREFIX}APP",
-    "max_activity_retries": f"limit retries with {PREFIX}RECOVERY_SECONDS",
-}
-"""The settings of earlier releases, each with what to do instead."""
-
-
-def _reject_removed(given: dict[str, object]) -> None:
-    """Raise ``SettingsInvalid`` for a removed setting. A worker that ignored it would not do what its user expects."""
-    for name, instead in _REMOVED.items():
-        variable = f"{PREFIX}{name.upper()}"
-        # An unknown variable of ``.env`` is given under its whole name.
-        if os.environ.get(variable) or given.get(name) or given.get(variable.lower()):
-            raise SettingsInvalid(f"{variable} was removed: unset it, and {instead}")
-
-
 class Settings(BaseSettings):
     """Settings from arguments, ``COUNTERMAND_*`` variables or ``.env``; docs/reference/settings.md lists them.
 
@@ -419,7 +402,6 @@ class Settings(BaseSettings):
     @model_validator(mode="wrap")
     @classmethod
     def _load(cls, given: dict[str, object], handler: ModelWrapValidatorHandler[Self]) -> Self:
-        _reject_removed(given)
         try:
             return handler(_with_profile(_confined(given)))
         except ValidationError as error:

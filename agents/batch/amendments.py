@@ -81,7 +81,7 @@ class BatchAmendment:
         for index, change in last_changes.items():
             if index < len(self.before) or change.request == self.lines[index].request_digest:
                 continue
-            # A record of 0.4 has no digest. Such a line is refused if it has effects, and otherwise not run again.
+            # A recovery's record may lack the digest. Its line is refused if it has effects, and else not run again.
             if change.request or change.attempt.state.executed:
                 reworded.add(index)
         return replace(self, corrected=self.corrected | reworded, reworded=frozenset(reworded))

@@ -38,7 +38,7 @@ from countermand.saga.history.temporal_queries import (
     read_start_input,
 )
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import AUDIT, BATCH_TYPES, COMPLETION, LATE, saga_id_of, workflow_ids_of
+from countermand.saga.model.ids import AUDIT, BATCH_TYPE, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED
 from countermand.saga.model.types import FrozenModel, Principal
 from countermand.saga.records.store import records_of
@@ -92,9 +92,9 @@ async def forget(
     owner = Principal(user=user, tenant=tenant)
     listed = [run async for run in client.list_workflows(owner_query(owner))]
     sessions = {run.id for run in listed if run.workflow_type == _SESSION}
-    batches = [run for run in listed if run.workflow_type in BATCH_TYPES]
+    batches = [run for run in listed if run.workflow_type == BATCH_TYPE]
     recorded = await records_of(client).ids_of(owner)
-    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, *BATCH_TYPES}}
+    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, BATCH_TYPE}}
 
     # Check before anything changes, so that a refusal leaves the conversations open.
     await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), batches)
@@ -248,7 +248,7 @@ async def _pages(client: Client, owner: Principal, batches: list[WorkflowExecuti
 
 
 class _BatchInputFields(BaseModel):
-    """The part of a batch's input that every release has."""
+    """The relevant part of a batch's input."""
 
     batch: BatchRef
 

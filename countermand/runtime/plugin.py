@@ -49,7 +49,6 @@ from countermand.saga.recovery.completion_delivery import CompletionDelivery, de
 from countermand.saga.recovery.janitor import Janitor, sweep_activity
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.undo_saga import UndoSaga
-from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.saga.revocation.job import (
     RevocationCheck,
     RevocationJob,
@@ -107,7 +106,6 @@ class CountermandPlugin(SimplePlugin):
         conversations: The checkpointer with its cache.
         graphs: Runs the graph of the tools' toolset, and those that ``Countermand.serve`` adds.
         pipeline: Surrounds every attempt of its tools.
-        is_drained: Whether the namespace is known to have no unfinished saga of 0.4. If not, each worker checks.
 
     Example::
 
@@ -134,7 +132,6 @@ class CountermandPlugin(SimplePlugin):
         served = Toolset(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
-        self.is_drained = False
         self.conversations = ConversationStore(checkpointer or InMemorySaver(), cache)
         self.graphs = GraphHost(served, self.conversations, feed, prices or {}, self.pipeline)
         contexts = ContextActivities(self.conversations)
@@ -256,8 +253,6 @@ class CountermandPlugin(SimplePlugin):
         # ``SimplePlugin`` has ``run_context`` for this, but a replayer enters that too, and must not connect the tools.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
-                if not self.is_drained:
-                    await check_drained(worker.client)
                 await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.

@@ -31,7 +31,6 @@ from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import ReserveSlot
 from countermand.saga.recovery.backup_restore import check_not_restored
-from countermand.saga.recovery.upgrade_guard import check_drained
 from countermand.settings import Queues, Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import BACKENDS, run_scripts_in
@@ -59,8 +58,6 @@ async def serving(
     """
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
-        # Before the databases are opened: that migrates their tables, after which 0.4 would refuse to start.
-        await check_drained(await connect(endpoints, settings=settings, patience=patience, runtime=runtime))
 
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
         cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
@@ -101,7 +98,6 @@ async def serving(
             checkpointer=checkpoints,
             cipher=cipher,
         )
-        plugin.is_drained = True
         plugin.graphs.records_runs = settings.record_runs
         plugin.pipeline.rate_limits = rate_limits
         if activities is not None:

@@ -204,8 +204,8 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=1)
-SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=1)
+LOG_SCHEMA = VersionedSchema("log", LogTables.metadata, version=4)
+SALT_SCHEMA = VersionedSchema("salts", SaltTables.metadata, version=4)
 
 SEALED_RECORDS = (RecordVersionRow.line, RecordVersionRow.body, OncePerClaimRow.step)
 """The columns of the records whose values are envelopes."""

@@ -229,7 +229,7 @@ class SagaClient:
     async def progress_if_awaiting_message(self) -> ResumeState | None:
         """The progress of a ``keep_open`` saga that waits for its thread's next message; None for any other saga."""
         saga = await self._request(lambda workflow: if_found(workflow.handle.describe()))
-        # A query replays the history, which fails for a closed saga of Countermand 0.4.
+        # A query replays the history, which is needless for a closed saga.
         if saga is None or saga.close_time is not None:
             return None
         progress = await self.progress()

@@ -170,7 +170,7 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             if delay > _RATE_TOLERANCE:
                 message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
                 failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
-                return StepOutput(result=None, attempt=call.attempt, failure=failure)
+                return StepOutput(result=None, failure=failure)
 
         async with _tool_errors(), heartbeats():
             args = load(tool.args, step.args)
@@ -188,7 +188,7 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         if tool.tracking is None or output.result is None or output.failure is not None:
             return output
         snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
-        return StepOutput(result=output.result, attempt=call.attempt, snapshot=snapshot)
+        return StepOutput(result=output.result, snapshot=snapshot)
 
     return forward
 
@@ -212,11 +212,11 @@ async def _probe_before_call(
         failure = CallFailure(
             message=masked_for_log(message), outcome=CallOutcome.REFUSED, busy=True, retry_after=retry_after_of(error)
         )
-        return StepOutput(result=None, attempt=call.attempt, failure=failure)
+        return StepOutput(result=None, failure=failure)
     if not is_found:
         return None
     failure = CallFailure(message="not run", outcome=CallOutcome.REFUSED)
-    return StepOutput(result=None, attempt=call.attempt, failure=failure, has_equal_effect=True)
+    return StepOutput(result=None, failure=failure, has_equal_effect=True)
 
 
 async def _confirm_refusal(
@@ -258,17 +258,17 @@ async def _attempt_call(
             else:
                 result = await _call_tool(tool, call, args)
     except StillPending as accepted:
-        return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
+        return StepOutput(result=None, pending=accepted.pending)
     except NotStarted as error:
         # This process was too busy to start the code. The saga tries again, as if the provider were busy.
         failure = CallFailure(message=str(error), outcome=CallOutcome.REFUSED, busy=True)
-        return StepOutput(result=None, attempt=call.attempt, failure=failure)
+        return StepOutput(result=None, failure=failure)
     except (PartlyDone, PresumedRefusal, UnserializableResult) as error:
         if is_repeat and isinstance(error, PresumedRefusal) and not error.busy:
             # The saga treats any refusal alike while an earlier attempt may take effect.
             raise
-        return StepOutput(result=result_for_undo(tool, error), attempt=call.attempt, failure=failure_of(tool, error))
-    return StepOutput(result=result, attempt=call.attempt)
+        return StepOutput(result=result_for_undo(tool, error), failure=failure_of(tool, error))
+    return StepOutput(result=result)
 
 
 async def _call_tool(tool: ToolSpec, call: StepContext, args: BaseModel) -> JsonObject:

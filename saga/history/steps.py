@@ -371,7 +371,7 @@ async def _close_forward(
     step: RecordedStep, call: _ScheduledCall, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
     """Return a step with the outcome that the end of an attempt shows. No refusal rules out an earlier attempt."""
-    step = await _close_attempt(step, call.task, event, converter, when)
+    step = await _close_attempt(step, event, converter, when)
     # An activity with ``if_lost`` that no process takes leaves open whether the one before it has arrived.
     is_unconfirmed = call.given.if_lost and _was_not_taken(event)
     if not call.given.repeated and not is_unconfirmed:
@@ -381,11 +381,10 @@ async def _close_forward(
 
 
 async def _close_attempt(
-    step: RecordedStep, task: Scheduled, event: HistoryEvent, converter: DataConverter, when: datetime
+    step: RecordedStep, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
     """Return a step with the outcome of one activity of its call. After a timeout, it stays unknown."""
-    # In the histories of 0.4, an activity may have had several attempts, of which no process has taken the last.
-    if _was_not_taken(event) and task.retry_policy.maximum_attempts == 1:
+    if _was_not_taken(event):
         return _change(step, outcome=CallOutcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
 
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
@@ -413,8 +412,7 @@ def _was_not_taken(event: HistoryEvent) -> bool:
 
 def _with_response(step: RecordedStep, output: StepOutput, when: datetime) -> RecordedStep:
     """Return a step with its call's response: a result, a failure, or that the call is pending."""
-    # In 0.4, Temporal retried an attempt that got no definite answer within its activity.
-    step = _change(step, stray_attempt=output.attempt > step.call.attempt)
+    step = _change(step, stray_attempt=False)
     if output.pending is not None:
         return _awaiting(step, output.pending, when)
 

@@ -27,14 +27,11 @@ InputT = TypeVar("InputT")
 SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
 SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")
 SAGA_USER = SearchAttributeKey.for_keyword("SagaUser")
-SAGA_FORMAT = SearchAttributeKey.for_keyword("SagaFormat")
 SAGA_DIGEST = SearchAttributeKey.for_keyword("SagaDigest")
 """The part of a saga's idempotency keys by which a completion finds the saga."""
 
-SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_FORMAT, SAGA_DIGEST)
+SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_DIGEST)
 
-_HISTORY_FORMAT = "1"
-"""The value of ``SagaFormat``. Countermand 0.4 set none, which is how ``check_drained`` finds its workflows."""
 
 _BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
 _FIRST_PAUSE = 0.02
@@ -194,5 +191,5 @@ def _saga_pairs(saga_id: str, owner: Principal, state: SagaState) -> list[Search
 
 def _pairs(owner: Principal, state: SagaState | None = None) -> list[SearchAttributePair[str]]:
     """The search attributes for an owner and a state. One that has no value, as for an unknown user, is left out."""
-    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user), (SAGA_FORMAT, _HISTORY_FORMAT)]
+    pairs = [(SAGA_STATE, state), (SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
     return [SearchAttributePair(key, value) for key, value in pairs if value]

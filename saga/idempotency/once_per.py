@@ -157,9 +157,8 @@ async def _left_in_workflows(
     """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
     report = await _report_of(client, last.id)
-    # Countermand 0.4 used the id of a step as its key.
-    call_keys = {call_key_of(key), str(key)}
-    if report and any(step.key in call_keys and _has_no_effect(step) for step in report.steps):
+    call_key = call_key_of(key)
+    if report and any(step.key == call_key and _has_no_effect(step) for step in report.steps):
         return OncePerStatus(name=name, state="free")
 
     is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING

@@ -102,13 +102,12 @@ class CallFailure(FrozenModel):
 
 
 class StepOutput(FrozenModel):
-    """The response to a forward call, and the attempt that got it.
+    """The response to a forward call.
 
     ``has_equal_effect``: the call was not made, because its probe already finds an effect. The saga sends it again.
     """
 
     result: JsonObject | None
-    attempt: int
     snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)

@@ -10,8 +10,7 @@ find its saga by, so the UUID has a structure. This is the key of the step ``ord
 All keys of a step differ only in their kind and their check value. The check value of a call's key is a digest of all
 that precedes it, which tells the key from another system's UUID. It is no signature: anyone can compute it.
 
-Countermand 0.4 sent the step's id itself, with suffixes such as ``:undo``. Its sagas can still be revoked, and their
-providers know only those keys, so every function here also accepts them, and derives what 0.4 would have.
+A test may call a tool with any text as its key. A key that is derived from such a text is that text with a suffix.
 """
 
 import re
@@ -19,7 +18,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import NamedTuple
 
-from countermand.saga.model.ids import StepId, parse_step_id
+from countermand.saga.model.ids import StepId
 
 _UUID = re.compile(
     r"(?P<step>(?P<execution>[0-9a-f]{8})-(?P<saga>[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3})-(?P<no>[0-9a-f]{3}))"
@@ -34,13 +33,12 @@ class _KeyKind(StrEnum):
 
 
 class ParsedKey(NamedTuple):
-    """What the key of a call or an undo says about its step. Only a key of 0.4 has the ``saga_id`` itself."""
+    """What the key of a call or an undo says about its step."""
 
     saga_digest: str
     execution: str
     step_no: int
     call_key: str
-    saga_id: str | None = None
 
     def is_of(self, saga_id: str) -> bool:
         """Whether the key belongs to any execution of this saga."""
@@ -55,7 +53,7 @@ def saga_digest(saga_id: str) -> str:
 
 
 def call_key_of(step: StepId) -> str:
-    """Return the key of a new step's call. A recorded step has its own, which may be one of 0.4."""
+    """Return the key of a step's call."""
     return _key(f"{step.execution:0>8}-{saga_digest(step.saga_id)}-{step.step_no:03x}", _KeyKind.CALL)
 
 
@@ -87,16 +85,10 @@ def derive_key(key: str, purpose: str) -> str:
     return _key(parts["step"], kind, name)
 
 
-def is_uuid_key(key: str) -> bool:
-    """Whether a key has the layout above, and not that of 0.4."""
-    return _UUID.fullmatch(key) is not None
-
-
 def of_same_step(key: str, call_key: str) -> bool:
     """Whether a key is a call's own, that of its undo, or derived from either."""
-    if parts := _UUID.fullmatch(call_key):
-        return key.startswith(parts["step"])
-    return key == call_key or key.startswith(f"{call_key}:")
+    parts = _UUID.fullmatch(call_key)
+    return parts is not None and key.startswith(parts["step"])
 
 
 def parse_call_key(key: str) -> ParsedKey | None:
@@ -112,23 +104,13 @@ def parse_key(key: str) -> ParsedKey | None:
     """
     parts = _UUID.fullmatch(key)
     if parts is None:
-        return _parse_key_of_0_4(key)
+        return None
     call_key = _key(parts["step"], _KeyKind.CALL)
     step_no = int(parts["no"], 16)
     is_call_or_undo = key == call_key or parts["kind"] == _KeyKind.UNDO
     if not is_call_or_undo or step_no == 0:
         return None
     return ParsedKey(parts["saga"], parts["execution"], step_no, call_key)
-
-
-def _parse_key_of_0_4(key: str) -> ParsedKey | None:
-    step = parse_step_id(key)
-    if step is None or not step.execution:
-        # The suffix of an undo may end in a number too, as in ``order-7:1a2b3c4d:3:undo:again:2``.
-        step = parse_step_id(key.rpartition(":undo")[0]) or step
-    if step is None:
-        return None
-    return ParsedKey(saga_digest(step.saga_id), step.execution, step.step_no, str(step), step.saga_id)
 
 
 def _key(step: str, kind: _KeyKind, name: str = "") -> str:

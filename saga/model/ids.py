@@ -5,7 +5,6 @@ lets a closed workflow's id be used again, and the second ``order-7`` must not r
 Providers get an idempotency key that is derived from this id: see ``idempotency_keys.py``.
 """
 
-import re
 from typing import NamedTuple
 
 from pydantic import JsonValue
@@ -14,7 +13,6 @@ KEY = "idempotency_key"
 ORIGINAL_KEY = "original_key"
 """Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
 
-_STEP_ID = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
 
 RECOVER = "recover/"
 """``recover/<saga id>`` undoes a saga whose workflow was terminated or timed out."""
@@ -44,8 +42,6 @@ BATCH = "batch/"
 """``batch/<batch>`` is a batch's workflow."""
 
 BATCH_TYPE = "BatchWorkflow"
-BATCH_TYPES = frozenset({BATCH_TYPE, "Swarm"})
-"""The workflow types of batches. ``Swarm`` is that of 0.4, whose closed batches remain until their retention ends."""
 
 LIMITS = "limits/"
 """``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
@@ -86,14 +82,6 @@ def execution_of(original_run_id: str) -> str:
     """Return the id that distinguishes executions which share a workflow id. A reset does not change it."""
     # The start of a UUIDv7 is a time; its end is random.
     return original_run_id[-8:]
-
-
-def parse_step_id(text: str) -> StepId | None:
-    """The parts of a step's id; None if the text is not one."""
-    parts = _STEP_ID.fullmatch(text)
-    if parts is None:
-        return None
-    return StepId(parts["saga"], parts["execution"] or "", int(parts["no"]))
 
 
 # How to recognize idempotency keys in tool arguments: a key comes from the saga step, never from a model.

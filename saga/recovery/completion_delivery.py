@@ -201,8 +201,7 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
 async def _find_step(client: Client, completion: StepCompletion) -> tuple[RecordedSaga, RecordedStep]:
     """Read the saga and the step that a completion is about. Raises ``InvalidCompletion``."""
     key = step_of(completion)
-    known_id = completion.saga_id or key.saga_id
-    for saga_id in [known_id] if known_id else await _saga_ids_of(client, key):
+    for saga_id in [completion.saga_id] if completion.saga_id else await _saga_ids_of(client, key):
         saga = await read_recorded_saga(client, saga_id)
         steps = saga.steps if saga else ()
         step = next((step for step in steps if step.call.step_key == key.call_key), None)

@@ -209,7 +209,7 @@ async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[s
 async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[str]) -> dict[str, str]:
     """Find the saga of each key, among those that Temporal lists and those in the audit log. Omit foreign keys."""
     own_keys = [parsed for key in keys if (parsed := parse_call_key(key))]
-    digests = {key.saga_digest for key in own_keys if key.saga_id is None}
+    digests = {key.saga_digest for key in own_keys}
     records = closed_sagas_of(client)
     logged_ids = await records.ids_with_digests(digests) if records and digests else set[str]()
 
@@ -221,8 +221,6 @@ async def _saga_ids_by_key(client: Client, keys: Iterable[str], listed_ids: set[
 
 async def _saga_id_of(client: Client, key: ParsedKey, candidates: Sequence[str]) -> str:
     """Choose a key's saga among the ``candidates``, which have its digest."""
-    if key.saga_id is not None:
-        return key.saga_id
     if not candidates:
         # Say the saga began after a backup that was restored. Its effects need an id under which they can be held.
         return f"unknown-{key.saga_digest}"
@@ -466,7 +464,7 @@ async def _saga_id_for_repair(client: Client, finding: Discrepancy, saga: Record
     """
     saga_id = finding.saga_id or ""
     key = parse_call_key(finding.key)
-    if key is None or not key.execution:
+    if key is None:
         return saga_id
     if saga and any(step.call.execution == key.execution for step in saga.steps):
         return saga_id

@@ -170,10 +170,9 @@ async def start_undo(client: Client, start: UndoSagaInput, task_queue: str, *, a
 
 
 class _RecordedCall(BaseModel):
-    """The tools in a ``CallRequest`` of any release. In 0.4, one request could lead to the steps of several tools."""
+    """The tool in a ``CallRequest``, whose class belongs to a higher layer."""
 
     tool: ToolDescriptor = Field(validation_alias=AliasPath("details", "tool"))
-    inner_tools: tuple[ToolDescriptor, ...] = Field(default=(), validation_alias=AliasPath("details", "script_tools"))
 
 
 async def tools_for(client: Client, saga_id: str) -> Toolset:
@@ -190,9 +189,8 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
         if update.name != "countermand.call":
             continue
         request = await decode(client.data_converter, update.args, _RecordedCall)
-        for description in (request.tool, *request.inner_tools):
-            tool = description.as_tool()
-            described[tool.name] = tool
+        tool = request.tool.as_tool()
+        described[tool.name] = tool
     # ``recorded`` looks tools up by name, only to read and undo their steps.
     return Toolset(recorded=lambda name: described.get(name) or clients_tools.find(name))
 

@@ -13,6 +13,14 @@ from countermand.saga.model.errors import CountermandError
 
 MIGRATIONS = Path(__file__).parent / "migrations"
 
+_FIRST_VERSION = 4
+"""The number of each schema's first migration. The versions of Countermand before 0.6 have used the lower ones."""
+
+_TOO_OLD = (
+    "it is from before Countermand 0.6, and was left unchanged: finish its sagas with that version, and then move the "
+    "state folder away; on your own servers, use new databases and a new namespace"
+)
+
 _migrating = threading.Lock()
 """Alembic keeps the running migration in variables of its modules."""
 
@@ -78,16 +86,15 @@ class VersionedSchema:
         if not existing:
             return None
         if self.version_table.name not in existing:
-            raise SchemaMismatch(
-                f"its table {min(existing)} is from before Countermand 0.4, and can't be migrated: let that "
-                "version finish its sagas, and then use a new database, or move the state folder away"
-            )
+            raise SchemaMismatch(_TOO_OLD)
 
         stored: str = connection.execute(select(self.version_table)).scalar_one()
         if not stored.isdecimal() or int(stored) > self.version:
             raise SchemaMismatch(
                 f"its tables have version {stored}, and this program knows only {self.version}: upgrade Countermand"
             )
+        if int(stored) < _FIRST_VERSION:
+            raise SchemaMismatch(_TOO_OLD)
         return int(stored)
 
 

@@ -6,7 +6,7 @@ import pytest
 from pydantic import SecretStr
 
 from countermand.runtime.client import load_profile
-from countermand.settings import Settings, SettingsInvalid
+from countermand.settings import Settings
 
 PROFILES = """
 [profile.production]
@@ -58,25 +58,3 @@ def test_another_process_gets_the_same_settings(monkeypatch: pytest.MonkeyPatch)
         monkeypatch.setenv(variable, value)
 
     assert Settings().model_dump() == settings.model_dump()
-
-
-@pytest.mark.parametrize(
-    ("variable", "successor"),
-    [
-        ("COUNTERMAND_TOOLS", "COUNTERMAND_APP"),
-        ("COUNTERMAND_GRAPH", "COUNTERMAND_APP"),
-        ("COUNTERMAND_MAX_ACTIVITY_RETRIES", "COUNTERMAND_RECOVERY_SECONDS"),
-    ],
-)
-@pytest.mark.parametrize("place", ["environment", ".env"])
-def test_a_removed_variable_is_an_error(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str, successor: str, place: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    if place == ".env":
-        (tmp_path / ".env").write_text(f"{variable}=app:agent")
-    else:
-        monkeypatch.setenv(variable, "app:agent")
-
-    with pytest.raises(SettingsInvalid, match=f"^{variable} was removed: .* {successor}$"):
-        Settings()

@@ -9,7 +9,6 @@ from temporalio import activity
 from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import Residual, SagaReport, SagaState
-from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext
@@ -20,7 +19,6 @@ from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocat
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 from countermand.tools.decorators import irreversible
-from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
@@ -118,16 +116,11 @@ def _revoked(report: SagaReport) -> RevokeTransactionResult:
     return RevokeTransactionResult(saga_id=report.id, state=report.state, left=left)
 
 
-_PLAN_SCRIPT_OF_0_4 = ToolDescriptor(
-    options={"name": RUN_PLAN_SCRIPT, "effect": "read"}, functions=(), undo=""
-).as_tool()
-"""Release 0.4 recorded the start of a plan script as a step. A revocation needs the tool of every step."""
-
 BUILTIN = Toolset(
     revoke_transaction,
     reserve_limit,
     run_script,
     # After a restore from a backup, a rollback has a placeholder step for what its saga may have done since the backup.
     # ``recorded`` lets a worker find that step's tool, which no workflow can call.
-    recorded={AFTER_BACKUP.name: AFTER_BACKUP, RUN_PLAN_SCRIPT: _PLAN_SCRIPT_OF_0_4}.get,
+    recorded={AFTER_BACKUP.name: AFTER_BACKUP}.get,
 )

@@ -116,10 +116,10 @@ def _tls(temporal: TemporalFacts) -> DoctorFinding:
 
 def _search_attribute(temporal: TemporalFacts) -> DoctorFinding:
     if temporal.saga_state:
-        return _ok("search attribute", "SagaState, SagaTenant, SagaUser, SagaFormat and SagaDigest are registered")
+        return _ok("search attribute", "SagaState, SagaTenant, SagaUser and SagaDigest are registered")
     return _error(
         "search attribute",
-        "SagaState, SagaTenant, SagaUser, SagaFormat or SagaDigest is not registered, so no saga can run",
+        "SagaState, SagaTenant, SagaUser or SagaDigest is not registered, so no saga can run",
         "run 'countermand admin setup'",
     )
 

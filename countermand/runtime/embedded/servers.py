@@ -33,6 +33,7 @@ from countermand.runtime.embedded.endpoints import (
 )
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.model.errors import AuditError
 from countermand.saga.model.types import FrozenModel, SagaOptions
 from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes
@@ -316,6 +317,24 @@ def temporal(settings: Settings, ports: ServerPorts, folder: Path) -> EmbeddedSe
     return EmbeddedServer("temporal", command, healthy, folder / "logs" / "temporal.log", environment)
 
 
+def check_folder_version(folder: Path) -> None:
+    """Raise ``EmbeddedServerError`` unless this release can use a state folder, as its audit log shows.
+
+    A worker would notice too late: Temporal changes its own database as soon as it starts, and fires overdue timers.
+    """
+    from countermand.saga.audit.database import LOG_SCHEMA  # noqa: PLC0415 - SQLAlchemy would slow every import
+    from countermand.saga.audit.log import LOG_FILE  # noqa: PLC0415
+    from countermand.saga.storage.database import open_database  # noqa: PLC0415
+
+    if not (folder / LOG_FILE).exists():
+        return
+    try:
+        # Without ``create``, tables that only need a migration would be refused too.
+        open_database(folder / LOG_FILE, LOG_SCHEMA, create=True).dispose()
+    except AuditError as error:
+        raise EmbeddedServerError(str(error)) from error
+
+
 @asynccontextmanager
 async def temporal_alone(settings: Settings) -> AsyncGenerator[ServerEndpoints]:
     """Run the state folder's Temporal without workers, and keep other commands from starting them meanwhile.
@@ -330,6 +349,7 @@ async def temporal_alone(settings: Settings) -> AsyncGenerator[ServerEndpoints]:
             raise ServersAlreadyRunning(
                 "the embedded servers and their workers are running: stop them first (countermand down)"
             )
+        check_folder_version(folder)
         with ServerPorts().reserved() as ports:
             async with run_servers(temporal(settings, ports, folder)):
                 yield endpoints_of(settings, ports)

@@ -146,6 +146,7 @@ class ServerSupervisor:
 
     async def _start(self, group: int, ports: servers.ServerPorts) -> ServerEndpoints:
         """Start all servers at once, and return their addresses when a chat could begin."""
+        servers.check_folder_version(self._folder)
         self._create_missing_keys()
         secret = access_secret(self._folder)
         endpoints = servers.endpoints_of(self._settings, ports, secret)

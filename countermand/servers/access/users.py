@@ -25,7 +25,7 @@ from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import owner_in
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.ids import BATCH, BATCH_TYPE, BATCH_TYPES, saga_id_of
+from countermand.saga.model.ids import BATCH, BATCH_TYPE, saga_id_of
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.saga.model.user_accounts import has_issuer, issuer_suffix
 
@@ -204,7 +204,7 @@ async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
         # Temporal may have deleted the history, while the database still has the record.
         closed = await read_closed(client, saga_id)
         return closed.principal if closed else None
-    if saga.workflow_type in {SESSION_TYPE, *BATCH_TYPES}:
+    if saga.workflow_type in {SESSION_TYPE, BATCH_TYPE}:
         # These have an owner too, but a request about a saga, such as a stop, must not reach them.
         return None
     return owner_in(saga.typed_search_attributes)

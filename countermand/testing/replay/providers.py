@@ -108,7 +108,7 @@ class RecordedProviders(ToolInterceptor):
             raise failure(recorded.message, REFUSED)
         if recorded.outcome is not CallOutcome.DONE:
             raise failure(recorded.message)
-        return StepOutput(result=recorded.result, attempt=1)
+        return StepOutput(result=recorded.result)
 
     def _recorded_undo(self, undo: UndoInput) -> UndoOutput:
         """Reproduce an undo's recorded outcome.

@@ -35,7 +35,7 @@ from countermand.saga.recovery.saga_reader import list_saga_ids
 from countermand.telemetry.runtimes import silent_runtime
 from countermand.testing.servers import servers_group, until
 from tests.integration.compatibility.travel import AGENCY, CENTURY, Cancellation, agent_of, application
-from tests.support.keys import parsed, saga_among
+from tests.support.keys import saga_among
 from tests.support.own_graphs import NO_REDIS
 
 NAMESPACE = "frozen"
@@ -91,7 +91,7 @@ def undo_of(item: str) -> Cancellation:
 
 async def saga_of(client: Client, item: str) -> str:
     (key,) = AGENCY.keys_of(item)
-    return parsed(key).saga_id or saga_among(key, await list_saga_ids(client))
+    return saga_among(key, await list_saga_ids(client))
 
 
 def write_keys(folder: Path) -> None:

@@ -15,10 +15,6 @@ from pathlib import Path
 FOLDER = Path(__file__).parent / "releases"
 RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
 
-UNPUBLISHED = FOLDER / "0.4"
-"""Only its data is promised, so it has only ``state/``."""
-
-PUBLISHED = [release for release in RELEASES if release != UNPUBLISHED]
 
 MANIFEST = "SHA256SUMS"
 

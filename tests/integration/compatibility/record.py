@@ -1,4 +1,4 @@
-"""Record what this version writes as a new folder in ``releases/``: ``make freeze RELEASE=0.5``."""
+"""Record what this version writes as a new folder in ``releases/``: ``make freeze RELEASE=0.6``."""
 
 import asyncio
 import logging

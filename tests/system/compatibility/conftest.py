@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.compatibility.frozen import PUBLISHED
+from tests.integration.compatibility.frozen import RELEASES
 
 
 @pytest.fixture(scope="session")
@@ -20,7 +20,7 @@ def current_release(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyte
 
 @pytest.fixture(
     scope="session",
-    params=[pytest.param(None, id="current"), *(pytest.param(path, id=path.name) for path in PUBLISHED)],
+    params=[pytest.param(None, id="current"), *(pytest.param(path, id=path.name) for path in RELEASES)],
 )
 def release(request: pytest.FixtureRequest) -> Path:
     return request.param or request.getfixturevalue("current_release")

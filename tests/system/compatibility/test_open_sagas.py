@@ -90,3 +90,13 @@ async def test_a_conversation_with_a_served_graph_continues(travel: Deployment) 
 
     assert [saga_among(key, ["chat/t1", "chat/t2"]) for key in AGENCY.keys_of("tour")] == ["chat/t1", "chat/t2"]
     assert ending == "committed"
+
+
+async def test_committed_sagas_deduplicate_repeats_and_their_threads_continue(travel: Deployment) -> None:
+    await travel.agent.ainvoke({"messages": ["book:taxi"]}, thread("repeat", idempotency_key="webhook-1"))
+    await travel.agent.ainvoke({"messages": ["refund:cruise refund:safari"]}, thread("another"))
+    await travel.agent.ainvoke({"messages": ["book:same"]}, thread("earlier"))
+
+    assert len(AGENCY.keys_of("taxi")) == 1
+    assert AGENCY.refunds == ["safari"]
+    assert len(AGENCY.keys_of("ferry")) == 2

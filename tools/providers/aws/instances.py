@@ -9,12 +9,10 @@ can still be running (``rejects_late_calls=False``), and it polls, because a new
 Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
 """
 
-import hashlib
 from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.idempotency_keys import is_uuid_key
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
@@ -113,7 +111,7 @@ async def launch(step: StepContext, wanted: LaunchSpec) -> LaunchedInstances:
         InstanceType=wanted.instance_type,
         MinCount=wanted.count,
         MaxCount=wanted.count,
-        ClientToken=_token(step),
+        ClientToken=step.step_key,
         TagSpecifications=[{"ResourceType": "instance", "Tags": tags}],
         **subnet,
     )
@@ -175,7 +173,7 @@ async def list_instances(tool: str) -> list[ListedEffect]:
 
 async def _launched(step: StepContext) -> list[InstanceResponse]:
     """Find a step's instances by its client token. This polls, because EC2 can take some time to list new ones."""
-    filters = [{"Name": "client-token", "Values": [_token(step)]}]
+    filters = [{"Name": "client-token", "Values": [step.step_key]}]
 
     async def listed() -> list[InstanceResponse]:
         return _instances(await call_all("ec2", "describe_instances", DescribeInstancesResponse, Filters=filters))
@@ -188,14 +186,6 @@ def _retryable_if_not_found(refused: AwsRefused) -> ToolRefused | ToolUnavailabl
     if refused.code == "InvalidInstanceID.NotFound":
         return ToolUnavailable(str(refused), retry_after=TERMINATION_DELAY)
     return refused
-
-
-def _token(step: StepContext) -> str:
-    """Return the client token of a step's launch."""
-    if is_uuid_key(step.step_key):
-        return step.step_key
-    # A key of Countermand 0.4 could exceed EC2's 64 characters, so its launch has sent a digest.
-    return hashlib.sha256(step.step_key.encode()).hexdigest()
 
 
 def _instances(described: DescribeInstancesResponse) -> list[InstanceResponse]:

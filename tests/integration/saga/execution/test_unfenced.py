@@ -6,9 +6,10 @@ import pytest
 from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
-from countermand import SagaState, StepContext
+from countermand import SagaState
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
+from tests.support.keys import step_context
 from tests.support.providers.faulty_tools import hold_stock
 from tests.support.providers.unfenced_tools import hold_unfenced
 from tests.support.sagas.runner import SagaRunner, call
@@ -37,9 +38,7 @@ async def test_an_attempt_ends_at_its_timeout_without_waiting_for_a_heartbeat() 
     there = ActivityEnvironment()
     there.info = replace(there.info, start_to_close_timeout=HEARTBEAT_INTERVAL / 10)
     forward, *_ = activities_of([hold_stock]).values()
-    given = StepInput(
-        call=StepContext(saga_id="saga-late", step_no=1, key="saga-late:1"), args={"forward": ["hangs_before"]}
-    )
+    given = StepInput(call=step_context("saga-late"), args={"forward": ["hangs_before"]})
 
     with pytest.raises(ApplicationError, match="no answer within") as caught:
         await there.run(forward, given)

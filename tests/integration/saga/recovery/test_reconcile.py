@@ -178,15 +178,15 @@ async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(i
     assert [(one.kind, one.key) for one in found] == [(DiscrepancyKind.MISSING, await key_of(isolated_env, good, 7))]
 
 
-async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_0_4_is(isolated_env: DemoEnv) -> None:
+async def test_a_foreign_uuid_is_never_held_for_an_undo_but_a_key_of_an_unknown_saga_is(isolated_env: DemoEnv) -> None:
     foreign = {str(uuid.uuid4()), call_key("stray", 2)[:-8] + "00000000"}
-    for key in (*foreign, f"old:{EXECUTION}:2"):
+    for key in (*foreign, call_key("lost", 2)):
         await isolated_env.world.call("inventory.reserve", key, plan="small", reference="quote-1")
     client = isolated_env.client
 
     repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
 
-    assert (set(repairs.by_hand), repairs.held) == (foreign, (f"old:{EXECUTION}",))
+    assert (set(repairs.by_hand), repairs.held) == (foreign, (f"unknown-{saga_digest('lost')}:{EXECUTION}",))
     await decide(client, repairs.held[0], ResidualDecision(step_no=2, choice=ResidualAction.RETRY, by="grace"))
     assert {effect.key for effect in await isolated_env.world.active_effects()} == foreign
 

@@ -6,8 +6,6 @@ import pytest
 
 from countermand import Countermand, Principal
 from countermand.agents.batch import client as batches
-from countermand.saga import SagaOptions
-from countermand.saga.history.temporal_queries import owned_by
 from countermand.testing.servers import until
 from tests.support.own_graphs import Desk, simulated_settings
 from tests.support.servers.web_shop import Shop
@@ -41,22 +39,3 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
         await until(has_committed)
 
     assert (len(desk.made), len(desk.booked)) == (3, 2)
-
-
-async def test_a_batch_of_an_earlier_release_neither_blocks_nor_hides_another(shop: Shop) -> None:
-    owner = owned_by(SagaOptions(), Principal(tenant=shop.tenant))
-    await shop.served.client.start_workflow(
-        "Swarm",
-        {"file": "old.csv"},
-        id=f"swarm/old-{shop.tenant}",
-        task_queue="nobody",
-        search_attributes=owner,
-    )
-    started = await shop.post("/api/batches", {"name": "new.csv", "content": "text\nhello\n"}, "operator-own")
-    batch = started.json()["batch"]
-
-    async def has_ended() -> bool:
-        return (await batches.status(shop.served.client, batch)).ended == 1
-
-    assert await shop.sees("operator-own", "batches", batch)
-    await until(has_ended)

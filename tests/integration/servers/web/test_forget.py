@@ -8,20 +8,18 @@ from pathlib import Path
 import pytest
 
 from countermand import Principal, SagaState
-from countermand.agents.batch.lines import BatchLine, load_lines, split_into_pages, store_pages
+from countermand.agents.batch.lines import load_lines
 from countermand.agents.batch.snapshot import handle_of
 from countermand.agents.chat.session_state import SendMessageRequest, TurnState
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SqlCheckpointer
 from countermand.runtime.erasure import ErasureRefused, ErasureReport, forget
-from countermand.saga import SagaOptions
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, SaltStore
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.runs import describe_workflow
-from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.completion_delivery import complete
@@ -128,34 +126,3 @@ async def test_a_batch_is_erased_without_another_tenants_equal_lines(
 
     await until(deleted)
     assert [line.text for line in await load_lines(client, foreign)] == ["hello"]
-
-
-async def test_the_lines_of_a_batch_of_0_4_are_erased(shop: Shop, page_valkey: RedisServer, tmp_path: Path) -> None:
-    client = shop.served.client
-    batch, pages = split_into_pages(f"old-{shop.tenant}", [BatchLine(number=1, id="a", text="Ada lives in London")])
-    await store_pages(client, pages, task_queue="nobody")
-    workflow = await client.start_workflow(
-        "Swarm",
-        {"batch": batch.model_dump(), "file": "old.csv"},
-        id=f"swarm/{batch.id}",
-        task_queue="nobody",
-        search_attributes=owned_by(SagaOptions(), Principal(user="ada", tenant=shop.tenant)),
-    )
-    await workflow.terminate()
-
-    async def listed_as_closed() -> int:
-        return (await client.count_workflows(f"WorkflowId = '{workflow.id}' AND ExecutionStatus = 'Terminated'")).count
-
-    async def deleted() -> bool:
-        return await describe_workflow(client, pages[0].workflow_id) is None
-
-    await until(listed_as_closed)
-    async with RedisConnection(page_valkey.url, PATIENT) as redis:
-        with (
-            closing(SaltStore(tmp_path / SALTS_FILE)) as salts,
-            closing(SqlCheckpointer(tmp_path / "checkpoints.db", None)) as threads,
-        ):
-            erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
-
-    assert erased == ErasureReport(conversations=0, batches=1, sagas=0)
-    await until(deleted)

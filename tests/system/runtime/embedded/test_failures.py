@@ -15,8 +15,11 @@ import order_desk
 from countermand._imports import install_command
 from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply, supervisor_pid
+from countermand.saga.audit.database import LOG_SCHEMA
+from countermand.saga.audit.log import LOG_FILE
 from countermand.testing.servers import until
 from tests.support.commands import Commands, Running, alive
+from tests.unit.saga.storage.test_schema import create_with_version
 
 
 @pytest.mark.parametrize("command", [("up",), ("saga", "list")])
@@ -47,6 +50,22 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
         f"put one on PATH, or run: {install}"
     )
     await wait_until_stopped(commands.folder)
+
+
+@pytest.mark.parametrize("command", [("up",), ("chat", "-m", "hello")])
+async def test_a_state_folder_of_0_5_is_refused_before_any_server_starts(
+    commands: Commands, command: tuple[str, ...]
+) -> None:
+    log = commands.folder / LOG_FILE
+    create_with_version(log, LOG_SCHEMA, 1)
+    before = log.read_bytes()
+
+    ran = await commands.run(*command)
+    await wait_until_stopped(commands.folder)
+
+    assert ran.code == 1
+    assert f"{log}: cannot be opened: it is from before Countermand 0.6" in ran.err.splitlines()[-1]
+    assert {file: file.read_bytes() for file in commands.folder.glob("*.db*")} == {log: before}
 
 
 async def test_a_port_in_use_is_named_with_its_option(commands: Commands) -> None:

@@ -61,7 +61,7 @@ def test_a_good_installation_has_no_problem() -> None:
         (
             temporal(saga_state=False),
             "error",
-            "SagaState, SagaTenant, SagaUser, SagaFormat or SagaDigest is not registered",
+            "SagaState, SagaTenant, SagaUser or SagaDigest is not registered",
             "countermand admin setup",
         ),
         (temporal(retention=timedelta(days=1)), "warning", "kept for 1 days", "--retention 7d -n production"),

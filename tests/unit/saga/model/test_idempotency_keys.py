@@ -48,15 +48,6 @@ def test_a_completion_takes_no_foreign_uuid() -> None:
         StepCompletion(key=str(uuid.uuid4()), status="changed")
 
 
-@pytest.mark.parametrize("suffix", ["", ":again:2", ":2026-11-01T10:20:30+00:00"])
-def test_a_step_of_0_4_keeps_its_keys(suffix: str) -> None:
-    old = "chat/t1:26bb93f2:1"
-
-    assert undo_key_of(old, suffix) == f"{old}:undo{suffix}"
-    assert parsed(undo_key_of(old, suffix)).call_key == old
-    assert derive_key(old, "2") == f"{old}:2"
-
-
 def test_a_key_of_mostly_decimal_digits_is_not_masked_as_a_card_number() -> None:
     keys = [call_key(f"order-{number}", 1, "42424242") for number in range(3000)]
 

@@ -4,11 +4,11 @@ import pytest
 
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
 from countermand.testing import InjectedFault
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
 from order_desk.testing import WorldUnderTest
+from tests.support.keys import step_context
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import check_plan, served
 
@@ -21,7 +21,7 @@ CAPTURE = PlannedStep(tool="capture_card_payment", results={"payment_id": (1, "p
 
 async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: DemoEnv, real_tools: Toolset) -> None:
     async with served(isolated_env.client, isolated_env.world, real_tools) as env:
-        kept, stray = await env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
+        kept, stray = await env.run_plan(HOLD, CAPTURE), step_context("stray")
         held = await hold_card_payment.declaration.forward(stray, HoldCardPayment.model_validate(HOLD.args))
         findings = (await reconcile(env.client)).findings
 

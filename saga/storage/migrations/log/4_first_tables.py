@@ -1,9 +1,9 @@
-"""The tables of the audit log and the records, as of Countermand 0.4."""
+"""The tables of the audit log and the records, as of Countermand 0.6."""
 
 import sqlalchemy as sa
 from alembic import op
 
-revision = "1"
+revision = "4"
 down_revision = None
 
 

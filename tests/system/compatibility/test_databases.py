@@ -10,17 +10,17 @@ from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog, read_heads
 from countermand.saga.audit.receipt_checks import VerificationReport
 from countermand.saga.audit.verify import verify
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.testing import until
 from tests.integration.compatibility.deployment import TEMPORAL_FILE, Deployment, deployed, restore_state, temporal_on
-from tests.integration.compatibility.frozen import RELEASES
 from tests.integration.compatibility.travel import AGENCY, Cancellation, thread
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.name)
-def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module")
+def folder(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A release's state folder. The tests share it, and each has sagas of its own."""
     folder = tmp_path_factory.mktemp("state")
-    restore_state(request.param, folder)
+    restore_state(release, folder)
     # Like the first worker of a new release, this migrates the tables.
     AuditLog.in_folder(folder).close()
     return folder
@@ -38,7 +38,6 @@ def verified(folder: Path) -> VerificationReport:
         return verify(log, read_keyring(folder / KEYRING_FILE), heads)
 
 
-@pytest.mark.smoke
 def test_the_audit_log_verifies(folder: Path) -> None:
     verification = verified(folder)
 
@@ -69,8 +68,8 @@ async def test_a_saga_is_revoked_from_its_record_with_its_arguments_and_keys(tra
     report = await travel.sagas.arevoke(committed.id, by="grace", reason="booked twice")
 
     assert AGENCY.cancellations == [
-        Cancellation("hotel", "reference of hotel", call_key=hotel, undo_key=f"{hotel}:undo"),
-        Cancellation("flight", "reference of flight", call_key=flight, undo_key=f"{flight}:undo"),
+        Cancellation("hotel", "reference of hotel", call_key=hotel, undo_key=undo_key_of(hotel)),
+        Cancellation("flight", "reference of flight", call_key=flight, undo_key=undo_key_of(flight)),
     ]
     assert report.state == "compensated"
 
