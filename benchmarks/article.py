@@ -24,12 +24,6 @@ _answered: dict[tuple[str, int], float] = {}
 """When the provider answered each call, by idempotency key."""
 
 
-class Order(FrozenModel):
-    """The order of a step."""
-
-    order: str
-
-
 class Made(FrozenModel):
     """The resource that a step created."""
 
@@ -99,12 +93,12 @@ def undo_ms(saga: str) -> float:
 # -- the same as tools -------------------------------------------------------------------------------------------------
 
 
-async def _no_probe(_call: StepContext, _args: Order) -> ProbeResult[Made]:
+async def _no_probe(_call: StepContext) -> ProbeResult[Made]:
     """Never called, since no step ends as unknown."""
     return ProbeResult(ProbeAnswer.UNKNOWN)
 
 
-async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
+async def _undo_pay(call: StepContext, _result: Made | None) -> UndoResult:
     await void(call.step_key, call.key)
     return UndoResult(effective=True)
 
@@ -115,12 +109,12 @@ async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> Un
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def bench_pay(call: StepContext, args: Order) -> Made:
+async def bench_pay(call: StepContext, order: str) -> Made:
     """Authorize the payment."""
-    return await pay(call.key, args.order)
+    return await pay(call.key, order)
 
 
-async def _undo_provision(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
+async def _undo_provision(call: StepContext, _result: Made | None) -> UndoResult:
     await terminate(call.step_key, call.key)
     return UndoResult(effective=True)
 
@@ -131,12 +125,12 @@ async def _undo_provision(call: StepContext, _args: Order, _result: Made | None)
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def bench_provision(call: StepContext, args: Order) -> Made:
+async def bench_provision(call: StepContext, order: str) -> Made:
     """Create the server."""
-    return await provision(call.key, args.order)
+    return await provision(call.key, order)
 
 
-async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> UndoResult:
+async def _undo_route(call: StepContext, _result: Made | None) -> UndoResult:
     await unregister(call.step_key, call.key)
     return UndoResult(effective=True)
 
@@ -147,9 +141,9 @@ async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> 
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def bench_route(call: StepContext, args: Order) -> Made:
+async def bench_route(call: StepContext, order: str) -> Made:
     """Register the DNS record; always refused."""
-    return await route(call.key, args.order)
+    return await route(call.key, order)
 
 
 def plan(order: str) -> Plan:

@@ -25,7 +25,6 @@ from countermand import (
     PlannedStep,
     Policy,
     SagaState,
-    StepContext,
     Toolset,
     compensable,
 )
@@ -45,15 +44,15 @@ class Item(FrozenModel):
 
 
 @compensable(undo=lambda: None, execution=PATIENT)
-async def ordinary(_call: StepContext, args: Item) -> Item:
+async def ordinary(no: int) -> Item:
     """Do nothing."""
-    return args
+    return Item(no=no)
 
 
 @compensable(undo=lambda: None, locks="item:{no}", execution=PATIENT)
-async def locking(_call: StepContext, args: Item) -> Item:
+async def locking(no: int) -> Item:
     """Do nothing, under a lock."""
-    return args
+    return Item(no=no)
 
 
 async def seconds_of(client: Client, *tools: str, no: int = 0) -> float:

@@ -30,7 +30,6 @@ from countermand import (
     Plan,
     PlannedStep,
     SagaState,
-    StepContext,
     Toolset,
     compensable,
 )
@@ -56,14 +55,14 @@ class Transfer(FrozenModel):
     poll_after: timedelta
 
 
-async def _look_up(args: Transfer) -> Pending:
-    return Pending(reference="transfer", deadline=WAIT, poll_after=args.poll_after)
+async def _look_up(poll_after: timedelta) -> Pending:
+    return Pending(reference="transfer", deadline=WAIT, poll_after=poll_after)
 
 
 @compensable(undo=lambda: None, probe=_look_up)
-async def transfer(_call: StepContext, args: Transfer) -> Transfer | Pending:
+async def transfer(poll_after: timedelta) -> Transfer | Pending:
     """Wait for a transfer."""
-    return await _look_up(args)
+    return await _look_up(poll_after)
 
 
 TOOLSET = Toolset(DEMO, transfer)

@@ -6,6 +6,7 @@ Run ``python examples/reference_article.py``. It starts a Temporal server, the s
 import asyncio
 import json
 
+from langchain_core.tools import tool
 from pydantic import Field
 from temporalio import workflow
 from temporalio.worker import Worker
@@ -70,7 +71,7 @@ class Route(FrozenModel):
     hostname: str
 
 
-async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receipt | None) -> UndoResult:
+async def refund_charge(call: StepContext, _result: Receipt | None) -> UndoResult:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
         return client.as_undone(
@@ -84,7 +85,7 @@ async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receip
     )
 
 
-async def find_payment(call: StepContext, _args: ChargePayment) -> ProbeResult[Receipt]:
+async def find_payment(call: StepContext) -> ProbeResult[Receipt]:
     """Check whether the charge landed. An authorized payment may still be about to be captured."""
     authorized = await client.probe("payments.authorize", call.step_key, payments.Payment, _receipt)
     if authorized.result is None:
@@ -99,9 +100,10 @@ async def find_payment(call: StepContext, _args: ChargePayment) -> ProbeResult[R
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
+@tool(args_schema=ChargePayment)
+async def charge_payment(call: StepContext, order_id: str, amount: int) -> Receipt:
     """Authorize the amount on the customer's card, then capture it."""
-    request = payments.Authorize(amount=args.amount, currency="usd", reference=args.order_id)
+    request = payments.Authorize(amount=amount, currency="usd", reference=order_id)
     authorized = await client.execute("payments.authorize", payments.Payment, request, key=call.key)
     capture = payments.Capture(payment_id=authorized.id)
     return _receipt(
@@ -109,14 +111,14 @@ async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
     )
 
 
-async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> UndoResult:
+async def terminate_server(call: StepContext, _result: Server | None) -> UndoResult:
     """Terminate the server."""
     return client.as_undone(
         await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.step_key, call.key)
     )
 
 
-async def find_server(call: StepContext, _args: ProvisionServer) -> ProbeResult[Server]:
+async def find_server(call: StepContext) -> ProbeResult[Server]:
     """Check whether the call created a server."""
     return await client.probe("cloud.create_cluster", call.step_key, cloud.Cluster, _server)
 
@@ -127,18 +129,18 @@ async def find_server(call: StepContext, _args: ProvisionServer) -> ProbeResult[
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def provision_server(call: StepContext, args: ProvisionServer) -> Server:
+async def provision_server(call: StepContext, order_id: str) -> Server:
     """Provision a small server in eu-west."""
-    request = cloud.CreateCluster(plan="small", region="eu-west", reference=args.order_id)
+    request = cloud.CreateCluster(plan="small", region="eu-west", reference=order_id)
     return _server(await client.execute("cloud.create_cluster", cloud.Cluster, request, key=call.key))
 
 
-async def unregister_domain(call: StepContext, _args: RegisterDomain, _result: Route | None) -> UndoResult:
+async def unregister_domain(call: StepContext, _result: Route | None) -> UndoResult:
     """Remove the record."""
     return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.step_key, call.key))
 
 
-async def find_route(call: StepContext, _args: RegisterDomain) -> ProbeResult[Route]:
+async def find_route(call: StepContext) -> ProbeResult[Route]:
     """Check whether the call wrote its record."""
     return await client.probe("dns.register", call.step_key, dns.Registered, _route)
 
@@ -149,11 +151,9 @@ async def find_route(call: StepContext, _args: RegisterDomain) -> ProbeResult[Ro
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def register_domain(call: StepContext, args: RegisterDomain) -> Route:
+async def register_domain(call: StepContext, order_id: str, server_id: str) -> Route:
     """Create the host name's record; refused if the name already has one."""
-    request = dns.Register(
-        name=hostname_of(args.order_id), type="CNAME", values=[f"{args.server_id}.cloud.example.net"]
-    )
+    request = dns.Register(name=hostname_of(order_id), type="CNAME", values=[f"{server_id}.cloud.example.net"])
     return _route(await client.execute("dns.register", dns.Registered, request, key=call.key))
 
 

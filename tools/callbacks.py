@@ -9,7 +9,7 @@ the values that it needs, as a pytest test names its fixtures::
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from pydantic import BaseModel, RootModel
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.ids import KEY, ORIGINAL_KEY
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.saga.pipeline.attempts import call_in_thread, in_thread
+from countermand.saga.pipeline.attempts import in_thread
 
 Function = Callable[..., object]
 
@@ -57,23 +57,12 @@ class UnknownParameter(ToolDeclarationError):
 
 async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
     """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
-    return await _result_of(partial(function, *args, **kwargs), in_thread)
-
-
-async def call_tool_function(function: Function, /, *args: object) -> object:
-    """Like ``call_function``, for the whole code of a tool's call. Raises as ``await_call`` does.
-
-    Here the wait for a free thread does not count against the call's time limit.
-    """
-    return await _result_of(partial(function, *args), call_in_thread)
-
-
-async def _result_of(call: Callable[[], object], in_a_thread: Callable[[Function], Awaitable[object]]) -> object:
+    call = partial(function, *args, **kwargs)
     if inspect.iscoroutinefunction(call):
         returned = call()
     else:
         # Sync code would block the worker's event loop.
-        returned = await in_a_thread(call)
+        returned = await in_thread(call)
     while inspect.isawaitable(returned):
         returned = await returned
     return returned
@@ -100,7 +89,7 @@ class ToolCallback:
         Args:
             function: The user's function.
             offered: The names of those values.
-            args: The model of the tool's arguments. A parameter of that type gets ``args``, whatever its name.
+            args: The model of the tool's arguments.
             role: How an error's message begins, such as "tool 'book': its undo".
 
         Raises:
@@ -155,11 +144,8 @@ def _source_of(function: Function, parameter: str, offered: Collection[str], arg
         if name in offered:
             return name
 
-    hint = hints_of(function).get(parameter)
-    if hint is StepContext:
+    if hints_of(function).get(parameter) is StepContext:
         return "call"
-    if hint is args:
-        return "args"
     return parameter
 
 

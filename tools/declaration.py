@@ -93,6 +93,7 @@ class ToolDeclaration:
     """The arguments of a decorator. ``compensable`` and ``EffectOptions`` describe those that are not listed here.
 
     Attributes:
+        needs_worker: As in ``ToolSpec``.
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
         access: The functions that read and write the object of a call. A ``restorable`` tool has these and no ``undo``.
             A ``compensable`` tool with ``read=`` has both.
@@ -107,6 +108,7 @@ class ToolDeclaration:
     success: ResultCheck | None = None
     refusals: RefusalMatchers = field(default_factory=RefusalMatchers)
     interrupts_first: bool = False
+    needs_worker: bool = False
     alternatives: Collection[str] | None = None
     record: Callable[[Any], object] | None = None
     forwards: bool = False
@@ -316,7 +318,6 @@ class _UndoFunction:
         self._from_result = self._callback.needs - not_from_result
         self._from_context = self._callback.needs - self._from_result - self._arguments
 
-        self._check_type_of_args(tool)
         self._check_identifies_effect()
         self._needs_result = self._cannot_do_without_result()
 
@@ -357,17 +358,6 @@ class _UndoFunction:
         # find the effect, that undo could only take None to mean that there is no effect.
         has_other_way = self._is_keyed or self._takes_reference or self._declared.probe is not None
         return bool(self._from_result) and not has_other_way
-
-    def _check_type_of_args(self, tool: ToolSpec) -> None:
-        """Reject an undo whose ``args`` is annotated with the model of another tool."""
-        expected = self._callback.hint("args")
-        if not (isinstance(expected, type) and issubclass(expected, BaseModel)):
-            return
-        if not issubclass(tool.args, expected):
-            raise ToolDeclarationError(
-                f"{self._role} takes args: {expected.__name__}, but the tool's arguments are {tool.args.__name__}: "
-                "change the annotation"
-            )
 
     def _check_identifies_effect(self) -> None:
         """Reject an undo that would run without knowing what to undo."""

@@ -4,30 +4,24 @@ A decorator collects its arguments in a ``ToolDeclaration``. ``tools/adapters/sa
 function, a LangChain tool or an MCP tool, and returns the same kind of object for each.
 """
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool_options import Cost, Guarantees, ToolOptions
-from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
-from countermand.saga.model.types import EffectKind, StepContext
-from countermand.tools.adapters.typed_functions import bare_spec_of
+from countermand.saga.model.types import EffectKind
 from countermand.tools.callbacks import Function
-from countermand.tools.declaration import ToolDeclaration, complete
+from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.refusals import RefusalMatchers, ResultCheck, success_check_of
 from countermand.tools.restorable.objects import ObjectAccessors
-from countermand.tools.results import ResultSerializer
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
 
     from countermand.tools.adapters.saga_tool import SagaTool
-
-_Typed = Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending]
 
 
 class EffectOptions(ToolOptions, total=False):
@@ -92,20 +86,15 @@ class ToolDecorator:
     def __init__(self, declared: ToolDeclaration) -> None:
         self._declared = declared
 
-    @overload
-    def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...
-    @overload
-    def __call__(self, target: "BaseTool | Function", /) -> "SagaTool": ...
     def __call__(self, target: "BaseTool | Function", /) -> "SagaTool":
         """Declare the tool. Raises ``ToolDeclarationError``."""
         from countermand.tools.adapters import saga_tool_factory  # noqa: PLC0415 - loading LangChain takes a second
 
         return saga_tool_factory.declare(target, self._declared)
 
-    def define(self, function: _Typed[ArgsT, ResultT]) -> ToolSpec[ArgsT, ResultT]:
-        """For the built-in tools: make only the specification, without loading LangChain."""
-        bare = bare_spec_of(function, self._declared)
-        return complete(bare, self._declared, ResultSerializer(bare.result))
+    def on_worker(self, target: "BaseTool | Function", /) -> "SagaTool":
+        """For the providers' tools: declare a tool that runs on a worker, which has their accounts and connections."""
+        return ToolDecorator(replace(self._declared, needs_worker=True))(target)
 
 
 def compensable(
@@ -121,8 +110,7 @@ def compensable(
 
     It decorates a LangChain tool or a plain function, sync or async, and returns a LangChain tool. A parameter named
     ``idempotency_key`` gets the step's key, and one of type ``StepContext`` its context; the model sees neither. A
-    function ``(call: StepContext, args: Model) -> Model`` keeps its types for ``WorkflowSaga.run``, and runs on the
-    worker. A call, an undo and a probe return ``Pending`` while their provider has not finished.
+    call, an undo and a probe return ``Pending`` while their provider has not finished.
 
     Args:
         undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
@@ -297,8 +285,6 @@ def irreversible(
     return decorator if target is None else decorator(target)
 
 
-@overload
-def read_only(target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...
 @overload
 def read_only(target: "BaseTool | Function", /) -> "SagaTool": ...
 @overload

@@ -18,12 +18,12 @@ from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import EffectKind
 from countermand.tools.adapters.saga_tool import DECLARED, SagaTool, current_scope
-from countermand.tools.adapters.saga_tool_factory import declare_typed
+from countermand.tools.adapters.saga_tool_factory import declare_builtin
 from countermand.tools.builtin import run_script as sandboxed
 from countermand.tools.builtin import toolset
 
-run_script: SagaTool = declare_typed(sandboxed.run_script)
-revoke_transaction: SagaTool = declare_typed(toolset.revoke_transaction)
+run_script: SagaTool = declare_builtin(sandboxed.run_script)
+revoke_transaction: SagaTool = declare_builtin(toolset.revoke_transaction)
 
 
 # The middleware for sagas over several messages: the model says when one is complete.

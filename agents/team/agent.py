@@ -23,7 +23,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.toolset_extensions import ChatModel
 from countermand.saga.model.types import FrozenModel
 from countermand.tools.adapters.saga_tool import SagaTool
-from countermand.tools.adapters.saga_tool_factory import declare_typed
+from countermand.tools.adapters.saga_tool_factory import declare_builtin
 from countermand.tools.scripts.progress import RUN_PLAN_SCRIPT
 from countermand.tools.scripts.tool import plan_script_tool
 
@@ -144,7 +144,7 @@ def _tools_of(agent: Agent, loaded: Toolset) -> list[BaseTool]:
             tools.append(cast("SagaTool", member))
         else:
             # A tool that was declared without LangChain needs a LangChain tool around it.
-            tools.append(declare_typed(loaded[name]))
+            tools.append(declare_builtin(loaded[name]))
 
     if RUN_PLAN_SCRIPT not in agent.tools:
         return [*tools]

@@ -224,23 +224,6 @@ async def in_thread(function: Callable[[], T]) -> T:
     return await _outcome_of(threads.submit(copy_context().run, function))
 
 
-async def call_in_thread(function: Callable[[], T]) -> T:
-    """Run the whole code of a tool's call in a thread. Raises as ``await_call``.
-
-    Unlike with ``in_thread``, the wait for a free thread does not count against the call's time limit.
-    """
-    if (threads := threads_of_attempt()) is None:
-        return await asyncio.to_thread(function)
-    started = Future[None]()
-
-    def run() -> T:
-        started.set_result(None)
-        return function()
-
-    outcome = threads.submit(copy_context().run, run)
-    return await await_call(outcome, started)
-
-
 async def await_call(outcome: Future[T], started: Future[None], interrupt: Callable[[], None] | None = None) -> T:
     """Wait for the code of a tool's call, which runs elsewhere. Its time limit counts from when it has ``started``.
 

@@ -113,9 +113,9 @@ async def workflow_saga(
         @workflow.defn
         class Trip:
             @workflow.run
-            async def run(self, flight: Flight) -> SagaReport:
+            async def run(self, city: str) -> SagaReport:
                 async with workflow_saga(principal=Principal(user="ada")) as saga:
-                    await saga.run(reserve_seat, flight)
+                    await saga.run(book_flight, {"city": city})
                 return saga.report()
     """
     executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)

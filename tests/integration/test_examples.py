@@ -22,7 +22,7 @@ from temporalio import workflow
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import Countermand, FrozenModel, compensable
+from countermand import Countermand, compensable
 from countermand.testing import ScriptedModel, isolated
 
 ROOT = Path(__file__).parents[2]
@@ -82,7 +82,6 @@ def application() -> Generator[dict[str, Any]]:
         model = ScriptedModel.calling("book_flight", {"city": "Oslo"})
         yield names | {
             "workflow": workflow,
-            "Flight": FrozenModel,
             "airline": airline,
             "book_flight": book_flight,
             "model": model,

@@ -1,4 +1,4 @@
-"""Adapts each form of a tool to one ``ToolSpec``: a function, a LangChain or MCP tool, or a typed function.
+"""Adapts each form of a tool to one ``ToolSpec``: a function, a LangChain tool or an MCP tool.
 
 May import ``declaration`` and the layers below it.
 """

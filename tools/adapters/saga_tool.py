@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Annotated, Any, Generic, Protocol, cast
+from typing import Annotated, Any, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.messages import ToolMessage
@@ -29,7 +29,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import EffectKind, StepContext
 from countermand.saga.pipeline.attempts import in_thread
@@ -229,7 +229,7 @@ def _scope_in(config: RunnableConfig) -> TransactionScope | None:
     return None
 
 
-class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
+class SagaTool(WrappingTool):
     """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly."""
 
     # The annotation keeps pydantic from validating the fields of ``SagaToolDefinition``.
@@ -238,7 +238,7 @@ class SagaTool(WrappingTool, Generic[ArgsT, ResultT]):
     )
 
     @property
-    def declaration(self) -> ToolSpec[ArgsT, ResultT]:
+    def declaration(self) -> ToolSpec:
         """The tool as a ``Toolset`` holds it."""
         return self.definition.tool
 

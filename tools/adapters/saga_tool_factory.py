@@ -28,7 +28,7 @@ from countermand.saga.model.ids import is_key
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_options import Cost, Guarantees, Trust
-from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, StepContext
 from countermand.tools import name_index
 from countermand.tools.adapters.call_context import on_application_loop, with_call_context
@@ -43,19 +43,15 @@ from countermand.tools.adapters.saga_tool import (
     check_result,
     run_detached,
 )
-from countermand.tools.adapters.typed_functions import bare_spec_of, is_typed
 from countermand.tools.callbacks import Function, UnknownParameter, arguments_of, call_function, hints_of
 from countermand.tools.declaration import ToolDeclaration, complete
 from countermand.tools.results import ResultSerializer, result_type
 
 
 def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
-    """Declare a tool of any form. Raises ``ToolDeclarationError``."""
+    """Declare a function or a LangChain tool. Raises ``ToolDeclarationError``."""
     check_supported()
-    if inspect.isroutine(target) and is_typed(target):
-        tool, bare = _adapt_spec(bare_spec_of(target, declared), target, declared)
-    else:
-        tool, bare = _adapt_tool(_as_tool(target), declared)
+    tool, bare = _adapt_tool(_as_tool(target), declared)
 
     try:
         spec = with_call_context(complete(bare.tool, _with_application_loop(bare.declared), bare.results))
@@ -66,7 +62,7 @@ def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
     callbacks = _callbacks_of(declared)
     spec = replace(spec, site=DeclarationSite((bare.code, *callbacks)))
     _check_asks_no_injected(tool, bare.parameters, callbacks)
-    if spec.outbox and not spec.needs_worker:
+    if spec.outbox:
         _check_needs_no_graph(tool)
 
     # An argument of the tool with this name hides the saga's principal from the callbacks.
@@ -74,20 +70,14 @@ def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
     return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
 
 
-def declare_typed(
-    tool: ToolSpec[ArgsT, ResultT], declared: ToolDeclaration | None = None
-) -> "SagaTool[ArgsT, ResultT]":
-    """Make a complete specification, such as that of a built-in tool, available to graphs."""
+def declare_builtin(spec: ToolSpec) -> SagaTool:
+    """Give a built-in tool the LangChain tool that shows it to a model. That tool has no code of its own."""
     check_supported()
-    return _wrap(*_adapt_spec(tool, tool.forward, declared or ToolDeclaration(tool.effect, {})))
-
-
-def _adapt_spec(spec: ToolSpec, code: Function, declared: ToolDeclaration) -> tuple[BaseTool, SagaToolDefinition]:
-    """Give a specification the LangChain tool that shows it to a model. That tool has no code of its own."""
     schema = spec.args.model_json_schema() | {"title": spec.name}
     tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
     parameters = InjectedStepParameters(keys=frozenset(), contexts=frozenset())
-    return tool, SagaToolDefinition(spec, code, ResultSerializer(spec.result), declared, parameters)
+    declared = ToolDeclaration(spec.effect, {})
+    return _wrap(tool, SagaToolDefinition(spec, spec.forward, ResultSerializer(spec.result), declared, parameters))
 
 
 def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, SagaToolDefinition]:
@@ -110,7 +100,7 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
         args=_args_model(tool),
         result=results.model,
         forward=_forward(tool, parameters, results, declared),
-        needs_worker=False,
+        needs_worker=declared.needs_worker,
     )
     may_be_pending = Pending in (returns, *get_args(returns))
     return tool, SagaToolDefinition(spec, code, results, declared, parameters, may_be_pending=may_be_pending)

@@ -51,10 +51,10 @@ def as_function(tool: BaseTool) -> Function:
     """Wrap a tool for use as an undo: a function with the tool's parameters, including those that a graph injects."""
     check_supported()
     # The undo may be a declared tool itself. Its code must then run as part of the undo, and not as a new step.
-    declared = cast("SagaTool", tool) if isinstance(tool, SagaTool) else None
+    declared = tool if isinstance(tool, SagaTool) else None
     if declared and declared.declaration.needs_worker:
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
-    tool = declared.wrapped if declared else cast("BaseTool", tool)
+    tool = declared.wrapped if declared else tool
     parameters = _parameters_of(tool)
 
     async def call(**arguments: object) -> object:

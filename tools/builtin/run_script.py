@@ -13,9 +13,9 @@ from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.tool_options import Execution
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.types import FrozenModel, StepContext
-from countermand.tools.decorators import read_only
+from countermand.saga.model.types import EffectKind, FrozenModel, StepContext
 from countermand.tools.sandbox import bwrap, firecracker, microvm
 from countermand.tools.sandbox.job import FilePath, IsolationLevel, Sandbox, SandboxFailed, SandboxLimits, SandboxName
 
@@ -65,13 +65,7 @@ class ScriptOutcome(FrozenModel):
     isolation_level: IsolationLevel
 
 
-# The timeout leaves time for a virtual machine to start; see ``microvm.PROBE`` and ``microvm.GRACE``.
-@read_only(approval="always", execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50))).define
-async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
-    """Run a Python or shell script on files that you give it, for example to calculate or to convert data.
-
-    It has no network, can't call your tools, and is stopped after 10 seconds. Nothing of it remains but its output.
-    """
+async def _run(_call: StepContext, args: Script) -> ScriptOutcome:
     sandbox = _sandbox.get()
     if sandbox is None:
         raise ToolRefused("this worker has no sandbox for scripts: start it with 'countermand worker'")
@@ -107,3 +101,20 @@ def _text_files(files: Mapping[str, bytes]) -> list[TextFile]:
             continue
         text_files.append(TextFile(path=path, text=text))
     return text_files
+
+
+run_script = ToolSpec(
+    name="run_script",
+    description=(
+        "Run a Python or shell script on files that you give it, for example to calculate or to convert data.\n\n"
+        "It has no network, can't call your tools, and is stopped after 10 seconds. "
+        "Nothing of it remains but its output."
+    ),
+    effect=EffectKind.READ,
+    args=Script,
+    result=ScriptOutcome,
+    forward=_run,
+    approval="always",
+    # The timeout leaves time for a virtual machine to start; see ``microvm.PROBE`` and ``microvm.GRACE``.
+    execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50)),
+)

@@ -1,4 +1,8 @@
-"""The tools that every worker serves."""
+"""The tools that every worker serves.
+
+They are written as ``ToolSpec``, because commands load them at their start. A decorator would import LangChain, which
+takes a second.
+"""
 
 import re
 from datetime import timedelta
@@ -10,15 +14,15 @@ from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import Residual, SagaReport, SagaState
 from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext
 from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
-from countermand.tools.decorators import irreversible
 
 _TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 """The id of a conversation's saga: ``<session>/t<turn>``, or with ``keep_open`` ``<session>/s<first turn>``."""
@@ -57,18 +61,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> ProbeR
     return ProbeResult(ProbeAnswer.LANDED, _revoked(existing.report))
 
 
-@irreversible(
-    probe=_find_revocation,
-    approval="never",
-    guarantees=Guarantees(idempotent=True),
-    cost="free",
-    execution=Execution(timeout=timedelta(minutes=2)),
-    monitoring=Monitoring(summary="Cancellation of an earlier order"),
-    # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
-    trust=Trust(argument_ids={"saga_id": None}),
-).define
-async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> RevokeTransactionResult:
-    """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
+async def _revoke(call: StepContext, args: RevokeTransaction) -> RevokeTransactionResult:
     saga_id = await _find_saga(call, args)
     if saga_id is None:
         raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
@@ -85,6 +78,26 @@ async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revo
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error
     return _revoked(report)
+
+
+revoke_transaction = ToolSpec(
+    name="revoke_transaction",
+    description=(
+        "Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."
+    ),
+    effect=EffectKind.IRREVERSIBLE,
+    args=RevokeTransaction,
+    result=RevokeTransactionResult,
+    forward=_revoke,
+    probe=_find_revocation,
+    undoes_by_key=True,
+    approval="never",
+    guarantees=Guarantees(idempotent=True),
+    execution=Execution(timeout=timedelta(minutes=2)),
+    monitoring=Monitoring(summary="Cancellation of an earlier order"),
+    # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
+    trust=Trust(argument_ids={"saga_id": None}),
+)
 
 
 async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:

@@ -1,4 +1,4 @@
-"""Stubs what a replay's worker would run: undos, probes, prices, owners, and the calls of typed tools.
+"""Stubs what a replay's worker would run: undos, probes, prices, owners, and the calls that need a worker.
 
 ``ToolResultPlayer`` stubs only code that runs within the graph. Everything else that would reach a provider is an
 activity, and is intercepted here. If the bundle says that the undo of step 1 was done, that undo's activity returns

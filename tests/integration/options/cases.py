@@ -42,11 +42,7 @@ NO_GRAPH: dict[str, str] = dict.fromkeys(("block", "plan", "own_workflow"), "the
 
 IN_GRAPH = ("as_node", "in_node", "in_served")
 SERVED = ("served", "in_served")
-ON_WORKER = [
-    f"{form} in {entry_point}"
-    for form in ("typed", "lifespan")
-    for entry_point in ("sync_wrap", "async_wrap", "block", "served")
-]
+ON_WORKER = [f"lifespan in {entry_point}" for entry_point in ("sync_wrap", "async_wrap", "block", "served")]
 INNER_BLOCK = ("block_in_block", "block_in_node")
 
 not_for_reads = partial(Case, raises=("read_only",))
@@ -347,7 +343,6 @@ _DECORATORS = [
         "tool:bulky",
         leaves("bulky"),
         given={"execution.max_bytes": 1000},
-        raises=("typed",),
     ),
     of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),
     of_irreversible(
@@ -356,7 +351,6 @@ _DECORATORS = [
         "tool:bulky",
         commits,
         given={"execution.max_bytes": 1000},
-        raises=("typed",),
     ),
     of_restorable(
         "restorable.read",

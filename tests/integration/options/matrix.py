@@ -45,7 +45,7 @@ class Case:
         shows: True afterwards if the option was set, and False if not.
         given: Other options, which are set in both cases. ``given_effect`` are left out for a read.
         kinds: The decorators to try.
-        raises: The entry points, forms and kinds that reject the option; or a pair, as in ``typed in block``.
+        raises: The entry points, forms and kinds that reject the option; or a pair, as in ``lifespan in block``.
         no_subject: Those where it has nothing to act on, with the reason.
         before: Runs before the application starts.
     """

@@ -15,7 +15,6 @@ from countermand import (
     FrozenModel,
     Guarantees,
     Monitoring,
-    StepContext,
     Trust,
     compensable,
     irreversible,
@@ -27,7 +26,7 @@ from tests.integration.options.provider import PRICE, Receipt, accounts
 
 T = TypeVar("T")
 
-FORMS = ("function", "langchain", "json_schema", "typed", "lifespan")
+FORMS = ("function", "langchain", "json_schema", "lifespan")
 GROUPS: dict[str, Any] = {group.__name__.lower(): group for group in (Execution, Guarantees, Trust, Monitoring, Cost)}
 DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, restorable, irreversible, read_only)}
 
@@ -57,9 +56,6 @@ def undecorated(name: str, form: str) -> Any:
         """Call the provider."""
         return accounts[account].call(what)
 
-    async def typed(_call: StepContext, args: Order) -> Receipt:
-        return await in_thread(lambda: function(args.account, args.what))
-
     def forward(**arguments: str) -> object:
         return function(**arguments).model_dump()
 
@@ -67,13 +63,12 @@ def undecorated(name: str, form: str) -> Any:
         return await in_thread(lambda: forward(**arguments))
 
     function.__name__ = name
-    typed.__name__ = name
     if form == "json_schema":
         schema = Order.model_json_schema()
         return StructuredTool(name=name, description="Call.", args_schema=schema, func=forward, coroutine=aforward)
     if form == "langchain":
         return tool(function)
-    return typed if form == "typed" else function
+    return function
 
 
 def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:

@@ -17,25 +17,25 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
 ) -> None:
     waiting, unblocked, attempts = asyncio.Event(), asyncio.Event(), list[int]()
 
-    async def undo(_call: StepContext, _args: FrozenModel, _result: FrozenModel | None) -> UndoResult:
+    async def undo(_call: StepContext, _result: FrozenModel | None) -> UndoResult:
         return UndoResult(effective=True)
 
-    @compensable(undo=undo, guarantees=Guarantees(idempotent=True))
-    async def healthy(call: StepContext, args: FrozenModel) -> FrozenModel:
+    @compensable(undo=undo, guarantees=Guarantees(idempotent=True)).on_worker
+    async def healthy(call: StepContext) -> FrozenModel:
         """Wait for the other tool."""
         attempts.append(call.attempt)
         waiting.set()
         await unblocked.wait()
-        return args
+        return FrozenModel()
 
-    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
-    async def legacy_sdk(call: StepContext, args: FrozenModel) -> FrozenModel:
+    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True)).on_worker
+    async def legacy_sdk(call: StepContext) -> FrozenModel:
         """Call a blocking library."""
         attempts.append(call.attempt)
         await waiting.wait()
         threading.Event().wait(HEARTBEAT_TIMEOUT.total_seconds() + 2)
         unblocked.set()
-        return args
+        return FrozenModel()
 
     async with served(temporal_local, world, healthy, legacy_sdk) as env:
         reports = await asyncio.gather(*(env.run_plan(PlannedStep(tool=name)) for name in ("healthy", "legacy_sdk")))

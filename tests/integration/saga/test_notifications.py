@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand import CountermandPlugin, FrozenModel, PlannedStep, StepContext, Toolset, irreversible
+from countermand import CountermandPlugin, FrozenModel, PlannedStep, Toolset, irreversible
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaAuditEntries
 from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
@@ -23,9 +23,9 @@ APPENDING = RetryActivityInput(activity=APPEND, args=(ENTRIES, None))
 
 
 @irreversible()
-async def wire_money(_call: StepContext, args: FrozenModel) -> FrozenModel:
+async def wire_money() -> FrozenModel:
     """Wire money."""
-    return args
+    return FrozenModel()
 
 
 async def test_an_approval_and_an_audit_backlog_are_sent() -> None:

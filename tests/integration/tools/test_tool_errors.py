@@ -9,7 +9,7 @@ from botocore.exceptions import ClientError
 from langchain_core.tools import ToolException
 from pydantic import BaseModel
 
-from countermand import Countermand, Guarantees, SagaRolledBack, SagaState, StepContext, compensable
+from countermand import Countermand, Guarantees, SagaRolledBack, SagaState, compensable
 from tests.support.own_graphs import GO, Desk
 from tests.support.sdk_errors import NO_ANSWER, Provider, open_provider, with_boto3, with_httpx
 
@@ -113,14 +113,14 @@ class Group(BaseModel):
     what: str
 
 
-def test_a_typed_tool_gets_the_same_advice(sagas: Countermand, desk: Desk, provider: Provider) -> None:
+def test_a_tool_on_a_worker_gets_the_same_advice(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [400]
 
-    @compensable(undo=lambda: None)
-    def create_typed_group(_call: StepContext, args: Group) -> Group:
+    @compensable(undo=lambda: None).on_worker
+    def create_worker_group(what: str) -> Group:
         with_boto3(provider.url)
-        return args
+        return Group(what=what)
 
-    error = rolled_back(sagas, desk.agent("create_typed_group:shop", tools=[create_typed_group]))
+    error = rolled_back(sagas, desk.agent("create_worker_group:shop", tools=[create_worker_group]))
 
     assert "declare refusals=(ClientError,)" in str(error)

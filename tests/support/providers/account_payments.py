@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Annotated
 
+from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import Policy, ProbeResult, StepContext, UndoResult
@@ -44,19 +45,19 @@ class Paid(FrozenModel):
     details: JsonObject = Field(default={})
 
 
-async def refund_payout(call: StepContext, _args: Pay, _result: Paid | None) -> UndoResult:
+async def refund_payout(call: StepContext, _result: Paid | None) -> UndoResult:
     """Refund a payout."""
     return UndoResult(effective=PAYMENTS.pop(call.step_key, None) is not None, detail="\ud800")
 
 
-async def _find(call: StepContext, args: Pay) -> ProbeResult[Paid]:
+async def _find(call: StepContext, account: int, amount: int, currency: str, note: str) -> ProbeResult[Paid]:
     if call.step_key not in PAYMENTS:
         return ProbeResult(ProbeAnswer.NOT_LANDED)
-    return ProbeResult(ProbeAnswer.LANDED, _paid(args))
+    return ProbeResult(ProbeAnswer.LANDED, _paid(Pay(account=account, amount=amount, currency=currency, note=note)))
 
 
-async def _price(args: Pay) -> Money:
-    return Money(amount=args.amount, currency=args.currency)
+async def _price(amount: int, currency: str) -> Money:
+    return Money(amount=amount, currency=currency)
 
 
 @compensable(
@@ -64,11 +65,12 @@ async def _price(args: Pay) -> Money:
     probe=_find,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(_price),
-)
-async def pay_out(call: StepContext, args: Pay) -> Paid:
+).on_worker
+@tool(args_schema=Pay)
+async def pay_out(call: StepContext, account: int, amount: int, currency: str, note: str) -> Paid:
     """Pay out money."""
-    PAYMENTS[call.key] = args.amount
-    return _paid(args)
+    PAYMENTS[call.key] = amount
+    return _paid(Pay(account=account, amount=amount, currency=currency, note=note))
 
 
 def _paid(args: Pay) -> Paid:

@@ -20,10 +20,10 @@ class Charge(FrozenModel):
 
 
 def make_charge(account: str) -> ToolSpec[Charge, Charge]:
-    async def refund_account(_call: StepContext, _args: Charge, _result: Charge | None) -> UndoResult:
+    async def refund_account(_call: StepContext, _result: Charge | None) -> UndoResult:
         return UndoResult(effective=True)
 
-    async def find(_call: StepContext, _args: Charge) -> ProbeResult[Charge]:
+    async def find(_call: StepContext) -> ProbeResult[Charge]:
         return ProbeResult(ProbeAnswer.UNKNOWN)
 
     @compensable(
@@ -31,10 +31,10 @@ def make_charge(account: str) -> ToolSpec[Charge, Charge]:
         probe=find,
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
         cost="free",
-    )
-    async def charge(call: StepContext, args: Charge) -> Charge:
+    ).on_worker
+    async def charge(call: StepContext) -> Charge:
         charged[call.saga_id].append(account)
-        return args
+        return Charge()
 
     return charge.declaration
 

@@ -11,7 +11,7 @@ from countermand.saga import workflow_saga
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import FrozenModel, SagaOptions
+from countermand.saga.model.types import FrozenModel, JsonObject, SagaOptions
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorators import compensable
 from tests.support.keys import is_of_saga
@@ -27,12 +27,6 @@ class Bulk(FrozenModel):
     undo_error: int = Field(default=0, description="Size of the undo's error, while it fails.")
     stuck: bool = Field(default=False, description="Whether the undo fails until the saga is in ``STORE.back``.")
     trouble: str = Field(default="", description="refused, unavailable, crash, or lost (done, but without a response).")
-
-
-class StoreBulk(Bulk):
-    """What to store."""
-
-    body: str = ""
 
 
 class Stored(FrozenModel):
@@ -60,38 +54,38 @@ class Store:
 STORE = Store()
 
 
-async def drop_bulk(call: StepContext, args: StoreBulk, result: Stored | None) -> UndoResult:
+async def drop_bulk(call: StepContext, bulk: Bulk, body: str, result: Stored | None) -> UndoResult:
     """Delete what was stored."""
-    if args.stuck and call.saga_id not in STORE.back:
-        raise ToolUnavailable("e" * args.undo_error)
+    if bulk.stuck and call.saga_id not in STORE.back:
+        raise ToolUnavailable("e" * bulk.undo_error)
     STORE.tombstones.add(call.step_key)
     had = STORE.standing.pop(call.step_key, None)
     if had is not None:
         STORE.undo_order.append(call.step_key)
-        STORE.undone_with[call.step_key] = (len(args.body), None if result is None else len(result.body))
-    return UndoResult(effective=had is not None, detail="d" * args.detail)
+        STORE.undone_with[call.step_key] = (len(body), None if result is None else len(result.body))
+    return UndoResult(effective=had is not None, detail="d" * bulk.detail)
 
 
-async def find_bulk(call: StepContext, args: StoreBulk) -> ProbeResult[Stored]:
+async def find_bulk(call: StepContext, bulk: Bulk) -> ProbeResult[Stored]:
     """Find out whether the object is stored."""
     if call.step_key in STORE.standing:
-        return ProbeResult(ProbeAnswer.LANDED, Stored(body="r" * args.result))
+        return ProbeResult(ProbeAnswer.LANDED, Stored(body="r" * bulk.result))
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
-async def _store(call: StepContext, args: StoreBulk) -> Stored:
-    if args.trouble == "refused" or call.key in STORE.tombstones:
-        raise ToolRefused("e" * args.error)
-    if args.trouble == "unavailable":
-        raise ToolUnavailable("e" * args.error)
-    if args.trouble == "crash":
-        raise RuntimeError("e" * args.error)
+async def _store(call: StepContext, bulk: Bulk, body: str) -> Stored:
+    if bulk.trouble == "refused" or call.key in STORE.tombstones:
+        raise ToolRefused("e" * bulk.error)
+    if bulk.trouble == "unavailable":
+        raise ToolUnavailable("e" * bulk.error)
+    if bulk.trouble == "crash":
+        raise RuntimeError("e" * bulk.error)
     if call.key not in STORE.standing:
-        STORE.standing[call.key] = len(args.body)
+        STORE.standing[call.key] = len(body)
         STORE.effects[call.key] += 1
-    if args.trouble == "lost":
-        raise ToolUnavailable("e" * args.error)
-    return Stored(body="r" * args.result)
+    if bulk.trouble == "lost":
+        raise ToolUnavailable("e" * bulk.error)
+    return Stored(body="r" * bulk.result)
 
 
 @compensable(
@@ -101,9 +95,9 @@ async def _store(call: StepContext, args: StoreBulk) -> Stored:
     cost="free",
     execution=Execution(max_attempts=1, parallel=True, max_bytes=LARGEST_MAX_BYTES),
 )
-async def store_bulk(call: StepContext, args: StoreBulk) -> Stored:
+async def store_bulk(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store a large object."""
-    return await _store(call, args)
+    return await _store(call, bulk, body)
 
 
 @compensable(
@@ -113,9 +107,9 @@ async def store_bulk(call: StepContext, args: StoreBulk) -> Stored:
     cost="free",
     execution=Execution(max_attempts=1),
 )
-async def store_modest(call: StepContext, args: StoreBulk) -> Stored:
+async def store_modest(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store an object within the default size limit."""
-    return await _store(call, args)
+    return await _store(call, bulk, body)
 
 
 @compensable(
@@ -125,9 +119,9 @@ async def store_modest(call: StepContext, args: StoreBulk) -> Stored:
     cost="free",
     execution=Execution(max_attempts=1, max_bytes=STORED_MAX_BYTES),
 )
-async def store_huge(call: StepContext, args: StoreBulk) -> Stored:
+async def store_huge(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store an object that Temporal can't keep."""
-    return await _store(call, args)
+    return await _store(call, bulk, body)
 
 
 TOOLS = Toolset(store_bulk, store_modest, store_huge)
@@ -161,5 +155,5 @@ class BulkSaga:
         return saga.report()
 
 
-def _args(bulk: Bulk) -> StoreBulk:
-    return StoreBulk(body="a" * bulk.args, **bulk.model_dump())
+def _args(bulk: Bulk) -> JsonObject:
+    return {"bulk": bulk.model_dump(), "body": "a" * bulk.args}

@@ -1,5 +1,6 @@
 """A custom toolset as a user would write it, with its ledger in memory."""
 
+from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import ProbeResult, StepContext, UndoResult
@@ -28,9 +29,9 @@ class PaidOut(FrozenModel):
 closed_accounts: set[str] = set()
 
 
-async def refund(call: StepContext, args: PayOut, _result: PaidOut | None) -> UndoResult:
+async def refund(call: StepContext, account: str, _result: PaidOut | None) -> UndoResult:
     """Refund a payment."""
-    if args.account in closed_accounts:
+    if account in closed_accounts:
         # A validation error is not retried.
         PaidOut.model_validate({})
     was_paid = call.step_key in paid_keys
@@ -38,9 +39,9 @@ async def refund(call: StepContext, args: PayOut, _result: PaidOut | None) -> Un
     return UndoResult(effective=was_paid)
 
 
-async def _find(call: StepContext, args: PayOut) -> ProbeResult[PaidOut]:
+async def _find(call: StepContext, account: str) -> ProbeResult[PaidOut]:
     if call.step_key in paid_keys:
-        return ProbeResult(ProbeAnswer.LANDED, PaidOut(account=args.account))
+        return ProbeResult(ProbeAnswer.LANDED, PaidOut(account=account))
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
@@ -49,11 +50,12 @@ async def _find(call: StepContext, args: PayOut) -> ProbeResult[PaidOut]:
     probe=_find,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-)
-async def spend(call: StepContext, args: PayOut) -> PaidOut:
+).on_worker
+@tool(args_schema=PayOut)
+async def spend(call: StepContext, account: str) -> PaidOut:
     """Pay out money."""
     paid_keys.add(call.key)
-    return PaidOut(account=args.account)
+    return PaidOut(account=account)
 
 
 TOOLS = Toolset(spend)

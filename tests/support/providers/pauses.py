@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from temporalio.client import WorkflowHandle
 
-from countermand import Execution, FrozenModel, PlannedStep, SagaReport, StepContext, ToolRefused, read_only
+from countermand import Execution, FrozenModel, PlannedStep, SagaReport, ToolRefused, read_only
 from countermand.saga.workflows.planned_saga import PlannedSaga
 from tests.support.sagas.env import SagaEnv
 
@@ -41,16 +41,16 @@ REFUSED = PlannedStep(tool="pause_saga", args={"name": ""})
 """A step that fails at once."""
 
 
-@read_only(execution=Execution(timeout=timedelta(minutes=2)))
-async def pause_saga(_call: StepContext, args: Paused) -> Paused:
+@read_only(execution=Execution(timeout=timedelta(minutes=2))).on_worker
+async def pause_saga(name: str) -> Paused:
     """Wait for the test."""
-    pause = _PAUSES.get(args.name)
+    pause = _PAUSES.get(name)
     if pause:
         pause.reached.set()
         await pause.ended.wait()
     if pause is None or pause.fails:
         raise ToolRefused("the test says no")
-    return args
+    return Paused(name=name)
 
 
 async def paused_after(env: SagaEnv, first: PlannedStep, *later: PlannedStep) -> tuple[Handle, Pause]:

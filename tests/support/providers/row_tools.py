@@ -39,11 +39,13 @@ DROPPED: dict[str, list[int]] = {}
 """The steps that were undone, in order, by saga."""
 
 
-async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> UndoResult:  # noqa: ARG001 - the undo's signature
+async def drop_rows(
+    call: StepContext, undo: Literal["", "unavailable", "cancelled"], _result: Kept | None
+) -> UndoResult:
     """Delete the rows."""
-    if args.undo == "unavailable":
+    if undo == "unavailable":
         raise ToolUnavailable("no connection", retry_after=timedelta(milliseconds=10))
-    if args.undo == "cancelled":
+    if undo == "cancelled":
         # As a library does that cancels its requests when it loses a connection.
         raise asyncio.CancelledError
     dropped = DROPPED.setdefault(call.saga_id, [])
@@ -53,7 +55,7 @@ async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> UndoR
     return UndoResult(effective=True)
 
 
-async def find_rows(call: StepContext, args: Keep) -> ProbeResult[Kept]:  # noqa: ARG001 - the probe's signature
+async def find_rows(_call: StepContext) -> ProbeResult[Kept]:
     """Find no rows, since every call gets its answer."""
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
@@ -63,12 +65,17 @@ async def find_rows(call: StepContext, args: Keep) -> ProbeResult[Kept]:  # noqa
     probe=find_rows,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-)
-async def keep_rows(call: StepContext, args: Keep) -> Kept:  # noqa: ARG001 - the tool's signature
+).on_worker
+async def keep_rows(
+    *,
+    rows: int = 0,
+    refused: bool = False,
+    undo: Literal["", "unavailable", "cancelled"] = "",  # noqa: ARG001 - for its undo
+) -> Kept:
     """Keep some rows."""
-    if args.refused:
+    if refused:
         raise ToolRefused("no room")
-    return Kept(rows=tuple(Row(id=no, name=f"row {no}".ljust(500), price=no * 1.25) for no in range(args.rows)))
+    return Kept(rows=tuple(Row(id=no, name=f"row {no}".ljust(500), price=no * 1.25) for no in range(rows)))
 
 
 TOOLS = Toolset(keep_rows)

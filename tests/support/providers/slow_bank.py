@@ -4,6 +4,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
 
+from langchain_core.tools import tool
 from temporalio.client import Client
 
 from countermand import (
@@ -42,9 +43,9 @@ class Transfer(FrozenModel):
     refund_within: timedelta | None = None
     can_stop: bool = True
 
-    def pending(self) -> Pending:
-        url = "https://bank.example/confirm"
-        return Pending(reference="tr_1", deadline=self.deadline, poll_after=self.poll_after, url=url)
+
+def pending(deadline: timedelta, poll_after: timedelta) -> Pending:
+    return Pending(reference="tr_1", deadline=deadline, poll_after=poll_after, url="https://bank.example/confirm")
 
 
 class Paid(FrozenModel):
@@ -55,75 +56,90 @@ class Item(FrozenModel):
     what: str
 
 
-async def _refund_once(call: StepContext, args: Transfer, result: Paid) -> Pending | None:
+async def _refund_once(
+    call: StepContext, refund_within: timedelta | None, poll_after: timedelta, result: Paid
+) -> Pending | None:
     books = BOOKS[call.saga_id]
     books.refunds.append(f"receipt {result.receipt}")
-    if args.refund_within:
+    if refund_within:
         books.transfer = "refunding"
-        return Pending(reference="re_1", deadline=args.refund_within, poll_after=args.poll_after)
+        return Pending(reference="re_1", deadline=refund_within, poll_after=poll_after)
     books.transfer = "refunded"
     return None
 
 
 async def _recall(
-    call: StepContext, args: Transfer, reference: str | None, undo_reference: str | None
+    call: StepContext,
+    *,
+    deadline: timedelta,
+    poll_after: timedelta,
+    refund_within: timedelta | None,
+    can_stop: bool,
+    reference: str | None,
+    undo_reference: str | None,
 ) -> Pending | UndoResult | None:
     books = BOOKS[call.saga_id]
     assert reference == "tr_1"
     if undo_reference:
-        return Pending(reference=undo_reference, deadline=args.deadline) if books.transfer == "refunding" else None
+        return Pending(reference=undo_reference, deadline=deadline) if books.transfer == "refunding" else None
     if books.transfer == "paid":
-        return await _refund_once(call, args, Paid(receipt=7))
-    if args.can_stop:
+        return await _refund_once(call, refund_within, poll_after, Paid(receipt=7))
+    if can_stop:
         books.transfer = "stopped"
-    return UndoResult(effective=args.can_stop)
+    return UndoResult(effective=can_stop)
 
 
-async def _look_up(call: StepContext, args: Transfer) -> Paid | Pending | Failed | None:
-    answers = {"pending": args.pending(), "paid": Paid(receipt=7), "declined": Failed(reason="no funds")}
+async def _look_up(call: StepContext, deadline: timedelta, poll_after: timedelta) -> Paid | Pending | Failed | None:
+    answers = {"pending": pending(deadline, poll_after), "paid": Paid(receipt=7), "declined": Failed(reason="no funds")}
     return answers.get(BOOKS[call.saga_id].transfer)
 
 
-@compensable(undo=_recall, probe=_look_up, guarantees=Guarantees(late_calls_within=timedelta(seconds=10)))
-async def slow_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
+@compensable(undo=_recall, probe=_look_up, guarantees=Guarantees(late_calls_within=timedelta(seconds=10))).on_worker
+@tool(args_schema=Transfer)
+async def slow_transfer(
+    call: StepContext, deadline: timedelta, poll_after: timedelta, **_for_undo: object
+) -> Paid | Pending:
     """Can be looked up, and recalled by its reference."""
     BOOKS[call.saga_id].transfer = "pending"
-    return args.pending()
+    return pending(deadline, poll_after)
 
 
-@compensable(undo=_refund_once)
-async def blind_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
+@compensable(undo=_refund_once).on_worker
+@tool(args_schema=Transfer)
+async def blind_transfer(
+    call: StepContext, deadline: timedelta, poll_after: timedelta, **_for_undo: object
+) -> Paid | Pending:
     """Only reports back, and each request for a refund pays again."""
     BOOKS[call.saga_id].transfer = "pending"
-    return args.pending()
+    return pending(deadline, poll_after)
 
 
-async def _unbook(call: StepContext, args: Item) -> None:
-    BOOKS[call.saga_id].booked.remove(args.what)
+async def _unbook(call: StepContext, what: str) -> None:
+    BOOKS[call.saga_id].booked.remove(what)
 
 
-@compensable(undo=_unbook)
-async def book_item(call: StepContext, args: Item) -> Item:
+@compensable(undo=_unbook).on_worker
+async def book_item(call: StepContext, what: str) -> Item:
     """Books anything but a car."""
-    if args.what == "car":
+    if what == "car":
         raise ToolRefused("no cars left")
-    BOOKS[call.saga_id].booked.append(args.what)
-    return args
+    BOOKS[call.saga_id].booked.append(what)
+    return Item(what=what)
 
 
-@irreversible(approval="never", outbox=True)
-async def mail_later(call: StepContext, args: Item) -> Item:
+@irreversible(approval="never", outbox=True).on_worker
+async def mail_later(call: StepContext, what: str) -> Item:
     """Sends a mail at the commit."""
-    if args.what == "bounce":
+    if what == "bounce":
         raise ToolRefused("no such address")
-    BOOKS[call.saga_id].mails.append(args.what)
-    return args
+    BOOKS[call.saga_id].mails.append(what)
+    return Item(what=what)
 
 
-@irreversible(approval="never")
-async def mail_now(call: StepContext, args: Item) -> Item:
+@irreversible(approval="never").on_worker
+async def mail_now(call: StepContext, what: str) -> Item:
     """Sends a mail."""
-    return await mail_later.declaration.forward(call, args)
+    return await mail_later.declaration.forward(call, Item(what=what))
 
 
 SLOW_BANK = Toolset(slow_transfer, blind_transfer, book_item, mail_later, mail_now)

@@ -4,18 +4,12 @@ import os
 
 from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.saga.model.types import FrozenModel
 from countermand.tools.decorators import read_only
 from order_desk.toolset import DEMO
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"
-
-
-class Customer(FrozenModel):
-    """The owner of the card."""
-
-    email: str
 
 
 class CardOnFile(FrozenModel):
@@ -24,17 +18,17 @@ class CardOnFile(FrozenModel):
     reference: str
 
 
-@read_only
-async def look_up_card(_call: StepContext, _args: Customer) -> CardOnFile:
+@read_only().on_worker
+async def look_up_card(email: str) -> CardOnFile:  # noqa: ARG001 - part of the schema
     """Return a secret."""
     return CardOnFile(reference=CARD_TOKEN)
 
 
-@read_only(execution=Execution(max_attempts=1))
-async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
+@read_only(execution=Execution(max_attempts=1)).on_worker
+async def check_card(reference: str) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]
-    raise RuntimeError(f"{args.reference} of {CUSTOMER} was refused to {key}")
+    raise RuntimeError(f"{reference} of {CUSTOMER} was refused to {key}")
 
 
 TOOLS = Toolset(DEMO, look_up_card, check_card)

@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import IdempotencyError, Plan, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand import IdempotencyError, Plan, PlannedStep, SagaState, Toolset, compensable
 from countermand.runtime.databases import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
@@ -129,8 +129,8 @@ async def test_values_too_large_to_carry_outlive_the_history(
         notes.remove(result.text)
 
     @compensable(undo=remove_note)
-    async def add_note(_call: StepContext, args: Note) -> Note:
-        notes.append(args.text * 100_000)
+    async def add_note(text: str) -> Note:
+        notes.append(text * 100_000)
         return Note(text=notes[-1])
 
     config = temporal_local.config()

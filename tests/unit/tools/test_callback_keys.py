@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import pytest
 from langchain_core.tools import InjectedToolArg, tool
 
-from countermand import FrozenModel, StepContext, compensable, restorable
+from countermand import FrozenModel, compensable, restorable
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.tools import ToolDeclarationError
 from tests.support.keys import step_context
@@ -31,11 +31,11 @@ class Receipt(FrozenModel):
     idempotency_key: str = "echoed"
 
 
-async def book_seat(_call: StepContext, _args: Seat) -> Seat:
-    return Seat()
+async def book_seat(row: int) -> Seat:
+    return Seat(row=row)
 
 
-async def book_room(_call: StepContext, _args: Room) -> Receipt:
+async def book_room(key: str, original_key: str) -> Receipt:  # noqa: ARG001 - for its undo
     return Receipt()
 
 
@@ -44,7 +44,7 @@ async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
     declare = compensable(
         undo=lambda call_key, undo_key: got.append((call_key, undo_key)), probe=lambda call_key: got.append(call_key)
     )
-    declared: Any = declare.define(book_seat)
+    declared: Any = declare(book_seat).declaration
 
     await declared.undo(UNDO, Seat(), None)
     await declared.probe(CALL, Seat())
@@ -54,7 +54,7 @@ async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
 
 async def test_a_read_gets_the_key_of_the_call() -> None:
     declare = compensable(undo=lambda call_key: None, read=lambda call_key: {"made_by": call_key})
-    declared: Any = declare.define(book_seat)
+    declared: Any = declare(book_seat).declaration
 
     snapshot = await declared.tracking.after(CALL, Seat(), Seat())
 
@@ -70,17 +70,19 @@ def test_a_name_that_does_not_say_whose_key_it_is_is_rejected(role: str, functio
     functions: dict[str, Any] = {"undo": lambda: None, role: function}
 
     with pytest.raises(ToolDeclarationError, match=f"its {role} asks for .*'call_key' for .* call .*'undo_key' for"):
-        compensable(**functions).define(book_seat)
+        compensable(**functions)(book_seat)
 
 
 def test_the_key_of_the_undo_alone_identifies_no_call() -> None:
     with pytest.raises(ToolDeclarationError, match="add the parameter 'call_key'"):
-        compensable(undo=lambda undo_key: None).define(book_seat)
+        compensable(undo=lambda undo_key: None)(book_seat)
 
 
 async def test_an_argument_or_a_field_of_the_result_may_have_such_a_name() -> None:
     got: list[object] = []
-    declared: Any = compensable(undo=lambda key, idempotency_key: got.extend([key, idempotency_key])).define(book_room)
+    declared: Any = compensable(undo=lambda key, idempotency_key: got.extend([key, idempotency_key]))(
+        book_room
+    ).declaration
 
     await declared.undo(UNDO, Room(), Receipt())
 
@@ -101,7 +103,7 @@ async def test_a_tool_keeps_the_names_of_its_provider(
         """Release a booking."""
         got.extend([call_key, original_key, idempotency_key])
 
-    declared: Any = compensable(undo=release).define(forward)
+    declared: Any = compensable(undo=release)(forward).declaration
     await declared.undo(UNDO, args, result)
 
     assert got == [CALL.step_key, original, UNDO.key]

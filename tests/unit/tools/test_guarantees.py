@@ -30,19 +30,21 @@ class Hotel:
         return None
 
     def tool(self, execution: Execution) -> ToolSpec[FrozenModel, FrozenModel]:
-        async def cancel(call: StepContext, _args: FrozenModel, _result: FrozenModel | None) -> UndoResult:
+        async def cancel(call: StepContext, _result: FrozenModel | None) -> UndoResult:
             self.guests -= {call.step_key} - self.cancelled
             self.cancelled.add(call.step_key)
             return UndoResult(effective=False)
 
-        async def find(_call: StepContext, args: FrozenModel) -> ProbeResult[FrozenModel]:
-            return ProbeResult(ProbeAnswer.LANDED, args) if self.guests else ProbeResult(ProbeAnswer.NOT_LANDED)
+        async def find(_call: StepContext) -> ProbeResult[FrozenModel]:
+            return (
+                ProbeResult(ProbeAnswer.LANDED, FrozenModel()) if self.guests else ProbeResult(ProbeAnswer.NOT_LANDED)
+            )
 
         @compensable(undo=cancel, probe=find, guarantees=Guarantees(idempotent=True), execution=execution)
-        async def book(call: StepContext, args: FrozenModel) -> FrozenModel:
+        async def book(call: StepContext) -> FrozenModel:
             """Book the room."""
             self.guests.add(call.key)
-            return args
+            return FrozenModel()
 
         return book.declaration
 

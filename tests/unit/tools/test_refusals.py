@@ -80,7 +80,7 @@ class Receipt(FrozenModel):
 
 async def test_a_typed_result_that_looks_like_an_error_is_no_success() -> None:
     @irreversible(approval="never")
-    async def charge_card(_call: StepContext, _args: Charge) -> Receipt:
+    async def charge_card(cents: int = 100) -> Receipt:  # noqa: ARG001 - part of the schema
         return Receipt(status="declined")
 
     with pytest.raises(ToolUnavailable, match="it returned status='declined'"):

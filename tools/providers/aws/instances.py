@@ -121,7 +121,7 @@ async def launch(step: StepContext, wanted: LaunchSpec) -> LaunchedInstances:
     return _result(reservation.instances)
 
 
-async def find_launch(step: StepContext, _args: object) -> ProbeResult[LaunchedInstances]:
+async def find_launch(step: StepContext) -> ProbeResult[LaunchedInstances]:
     """Whether a step's instances were launched, and are not terminated."""
     alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
     if not alive:

@@ -161,7 +161,7 @@ async def _create_balancer(
     return balancer
 
 
-async def find(step: StepContext, _args: object) -> ProbeResult[LoadBalancer]:
+async def find(step: StepContext) -> ProbeResult[LoadBalancer]:
     """Probe a step's load balancer. If only some of its parts exist, the answer is ``UNKNOWN``."""
     balancer = await _find_balancer(step)
     group = await _find_group(step)

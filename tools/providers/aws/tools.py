@@ -4,6 +4,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Annotated
 
+from langchain_core.tools import tool
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.pending import Pending
@@ -15,7 +16,7 @@ from countermand.tools.providers.aws import instances, load_balancers, route53
 from countermand.tools.providers.aws.connection import PENDING_DEADLINE
 from countermand.tools.providers.aws.instances import LaunchedInstances, LaunchSpec
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
-from countermand.tools.providers.aws.route53 import HostName, RoutedHostName, RouteHostName
+from countermand.tools.providers.aws.route53 import AliasTarget, HostName, Records, RoutedHostName, RouteHostName
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
@@ -36,9 +37,7 @@ class LaunchInstances(FrozenModel):
     )
 
 
-async def terminate_instances(
-    call: StepContext, _args: LaunchInstances, result: LaunchedInstances | None
-) -> UndoResult | Pending:
+async def terminate_instances(call: StepContext, result: LaunchedInstances | None) -> UndoResult | Pending:
     """Terminate the instances."""
     return await instances.terminate(call, result)
 
@@ -53,10 +52,16 @@ async def terminate_instances(
     # The user gives these ids, and no tool returns them. None exempts them from the policy's check of ownership.
     trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
     monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
-)
-async def launch_instances(call: StepContext, args: LaunchInstances) -> LaunchedInstances:
+).on_worker
+@tool(args_schema=LaunchInstances)
+async def launch_instances(
+    call: StepContext, image_id: str, instance_type: str, count: int, subnet_id: str | None
+) -> LaunchedInstances:
     """Launch EC2 instances. They start within a minute or two."""
-    return await instances.launch(call, LaunchSpec(tool="launch_instances", **args.model_dump()))
+    wanted = LaunchSpec(
+        tool="launch_instances", image_id=image_id, instance_type=instance_type, count=count, subnet_id=subnet_id
+    )
+    return await instances.launch(call, wanted)
 
 
 class BalanceInstances(FrozenModel):
@@ -65,9 +70,7 @@ class BalanceInstances(FrozenModel):
     instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
 
 
-async def delete_balancer(
-    call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None
-) -> UndoResult | Pending:
+async def delete_balancer(call: StepContext, _result: LoadBalancer | None) -> UndoResult | Pending:
     """Delete the load balancer and its target group."""
     return await load_balancers.delete(call)
 
@@ -79,10 +82,11 @@ async def delete_balancer(
     cost="free",
     execution=Execution(timeout=CREATE_TIMEOUT, provider="elb"),
     monitoring=Monitoring(list_effects=load_balancers.list_load_balancers),
-)
-async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBalancer:
+).on_worker
+@tool(args_schema=BalanceInstances)
+async def balance_instances(call: StepContext, instance_ids: tuple[InstanceId, ...]) -> LoadBalancer:
     """Create a network load balancer in front of instances, on port 80. It starts within some minutes."""
-    return await load_balancers.create(call, args.instance_ids)
+    return await load_balancers.create(call, instance_ids)
 
 
 class ReadHostName(FrozenModel):
@@ -97,15 +101,22 @@ class HostNameRecords(FrozenModel):
     records: tuple[JsonObject, ...]
 
 
-@read_only(execution=Execution(provider="route53"))
-async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
+@read_only(execution=Execution(provider="route53")).on_worker
+@tool(args_schema=ReadHostName)
+async def read_host_name(hostname: HostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
-    return HostNameRecords(records=await route53.current_records(args.hostname))
+    return HostNameRecords(records=await route53.current_records(hostname))
 
 
-async def restore_host_name(call: StepContext, args: RouteHostName, result: RoutedHostName | None) -> UndoResult:
+async def restore_host_name(
+    call: StepContext,
+    hostname: HostName,
+    targets: tuple[AliasTarget, ...],
+    replaces: Records,
+    result: RoutedHostName | None,
+) -> UndoResult:
     """Restore the previous records, unless they were changed since."""
-    return await route53.restore(call, args, result)
+    return await route53.restore(call, RouteHostName(hostname=hostname, targets=targets, replaces=replaces), result)
 
 
 @compensable(
@@ -115,10 +126,13 @@ async def restore_host_name(call: StepContext, args: RouteHostName, result: Rout
     cost="free",
     execution=Execution(timeout=CREATE_TIMEOUT, provider="route53"),
     monitoring=Monitoring(list_effects=route53.list_routes),
-)
-async def route_host_name(call: StepContext, args: RouteHostName) -> RoutedHostName | Pending:
+).on_worker
+@tool(args_schema=RouteHostName)
+async def route_host_name(
+    call: StepContext, hostname: HostName, targets: tuple[AliasTarget, ...], replaces: Records
+) -> RoutedHostName | Pending:
     """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
-    return await route53.replace(call, args)
+    return await route53.replace(call, RouteHostName(hostname=hostname, targets=targets, replaces=replaces))
 
 
 class AwaitLoadBalancer(FrozenModel):
@@ -133,14 +147,13 @@ class ActiveLoadBalancer(FrozenModel):
     load_balancer_arn: str
 
 
-@read_only(execution=Execution(provider="elb"))
-async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> ActiveLoadBalancer | Pending:
+@read_only(execution=Execution(provider="elb")).on_worker
+@tool(args_schema=AwaitLoadBalancer)
+async def await_load_balancer(load_balancer_arn: str) -> ActiveLoadBalancer | Pending:
     """Wait until a load balancer is active."""
-    if not await load_balancers.is_active(args.load_balancer_arn):
-        return Pending(
-            reference=args.load_balancer_arn, deadline=PENDING_DEADLINE, message="the load balancer to start"
-        )
-    return ActiveLoadBalancer(load_balancer_arn=args.load_balancer_arn)
+    if not await load_balancers.is_active(load_balancer_arn):
+        return Pending(reference=load_balancer_arn, deadline=PENDING_DEADLINE, message="the load balancer to start")
+    return ActiveLoadBalancer(load_balancer_arn=load_balancer_arn)
 
 
 TOOLS = Toolset(launch_instances, balance_instances, read_host_name, route_host_name, await_load_balancer)

@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import Literal
 
 from aiosmtplib import SMTP, SMTPAuthenticationError, SMTPDataError, SMTPException
+from langchain_core.tools import tool
 from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
@@ -162,10 +163,11 @@ class SendMail(FrozenModel):
 @irreversible(
     cost="free",
     execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
-)
-async def send_mail(call: StepContext, args: SendMail) -> SentMail:
+).on_worker
+@tool(args_schema=SendMail)
+async def send_mail(call: StepContext, to: EmailStr, subject: str, body: str) -> SentMail:
     """Send an e-mail. It can't be undone."""
-    return await send(call, to=args.to, subject=args.subject, body=args.body)
+    return await send(call, to=to, subject=subject, body=body)
 
 
 TOOLS = Toolset(send_mail)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Annotated
 
 import stripe
+from langchain_core.tools import tool
 from pydantic import BaseModel, Field, StringConstraints, ValidationError
 
 from countermand.saga.model.errors import CountermandError
@@ -53,15 +54,21 @@ class CaptureCardPayment(FrozenModel):
 
 
 async def release_card_payment(
-    call: StepContext, args: HoldCardPayment, result: CardPayment | None
+    call: StepContext,
+    *,
+    amount: Money,
+    payment_method: PaymentMethod,
+    customer: CustomerId | None,
+    description: str,
+    result: CardPayment | None,
 ) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    charge = None if result else _charge(args)
+    charge = None if result else _charge(amount, payment_method, customer, description)
     return await payments.release(call, charge, result)
 
 
-async def _amount(args: HoldCardPayment) -> Money:
-    return args.amount
+async def _amount(amount: Money) -> Money:
+    return amount
 
 
 @compensable(
@@ -72,21 +79,24 @@ async def _amount(args: HoldCardPayment) -> Money:
     # Releasing a hold is safe in any order, so this undo does not wait for one that fails.
     execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
-)
-async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment | Pending:
+).on_worker
+@tool(args_schema=HoldCardPayment)
+async def hold_card_payment(
+    call: StepContext, amount: Money, payment_method: PaymentMethod, customer: CustomerId | None, description: str
+) -> CardPayment | Pending:
     """Hold an amount on a customer's card, for up to 7 days. The card is not charged yet."""
-    return await payments.authorize(call, _charge(args))
+    return await payments.authorize(call, _charge(amount, payment_method, customer, description))
 
 
 async def refund_card_payment(
-    call: StepContext, args: CaptureCardPayment, result: CardPayment | None
+    call: StepContext, payment_id: PaymentId, amount: Money | None, result: CardPayment | None
 ) -> UndoResult | Pending:
     """Refund the captured amount."""
-    return await payments.refund(call, args.payment_id, args.amount, result)
+    return await payments.refund(call, payment_id, amount, result)
 
 
-async def _find_capture(call: StepContext, args: CaptureCardPayment) -> CardPayment | Pending | Failed | None:
-    return await payments.find_capture(call, args.payment_id)
+async def _find_capture(call: StepContext, payment_id: PaymentId) -> CardPayment | Pending | Failed | None:
+    return await payments.find_capture(call, payment_id)
 
 
 @compensable(
@@ -97,19 +107,20 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> CardPaym
     cost="free",
     execution=Execution(timeout=BANK_TIMEOUT, provider="stripe"),
     monitoring=Monitoring(list_effects=list_captures, money="capture"),
-)
-async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment | Pending:
+).on_worker
+@tool(args_schema=CaptureCardPayment)
+async def capture_card_payment(call: StepContext, payment_id: PaymentId, amount: Money | None) -> CardPayment | Pending:
     """Capture a payment that hold_card_payment holds. This charges the card."""
-    return await payments.capture(call, args.payment_id, args.amount)
+    return await payments.capture(call, payment_id, amount)
 
 
-def _charge(args: HoldCardPayment) -> ChargeRequest:
+def _charge(amount: Money, payment_method: str, customer: str | None, description: str) -> ChargeRequest:
     return ChargeRequest(
         tool="hold_card_payment",
-        amount=args.amount,
-        payment_method=args.payment_method,
-        customer=args.customer,
-        description=args.description,
+        amount=amount,
+        payment_method=payment_method,
+        customer=customer,
+        description=description,
     )
 
 

@@ -7,6 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Annotated
 
+from langchain_core.tools import tool
 from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
@@ -43,6 +44,7 @@ from countermand.tools.providers.stripe import (
     list_holds,
     release,
 )
+from order_desk.client import configured_providers
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
@@ -74,20 +76,20 @@ class HoldOrderPayment(OfQuote):
     payment_method: PaymentMethod = Field(default="pm_card_visa", description="Stripe's id of the payment method.")
 
 
-async def _charge(args: HoldOrderPayment) -> ChargeRequest:
+async def _charge(quote_id: str, payment_method: str) -> ChargeRequest:
     return ChargeRequest(
         tool="hold_order_payment",
-        amount=await quote_total(args.quote_id),
-        payment_method=args.payment_method,
-        description=f"Order {args.quote_id}",
+        amount=await quote_total(quote_id),
+        payment_method=payment_method,
+        description=f"Order {quote_id}",
     )
 
 
 async def release_order_payment(
-    call: StepContext, args: HoldOrderPayment, result: CardPayment | None
+    call: StepContext, quote_id: Identifier, payment_method: PaymentMethod, result: CardPayment | None
 ) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    return await release(call, None if result else await _charge(args), result)
+    return await release(call, None if result else await _charge(quote_id, payment_method), result)
 
 
 @compensable(
@@ -99,14 +101,15 @@ async def release_order_payment(
     execution=Execution(timeout=timedelta(seconds=30), independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
-async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment | Pending:
+@tool(args_schema=HoldOrderPayment)
+async def hold_order_payment(
+    call: StepContext, quote_id: Identifier, payment_method: PaymentMethod
+) -> CardPayment | Pending:
     """Hold a quote's total on the customer's card. The card is not charged yet."""
-    return await authorize(call, await _charge(args))
+    return await authorize(call, await _charge(quote_id, payment_method))
 
 
-async def terminate_environment(
-    call: StepContext, _args: OfQuote, result: LaunchedInstances | None
-) -> UndoResult | Pending:
+async def terminate_environment(call: StepContext, result: LaunchedInstances | None) -> UndoResult | Pending:
     """Terminate the environment's instances."""
     return await terminate(call, result)
 
@@ -119,9 +122,10 @@ async def terminate_environment(
     execution=Execution(timeout=timedelta(seconds=15), provider="ec2"),
     monitoring=Monitoring(list_effects=partial(list_instances, "launch_environment")),
 )
-async def launch_environment(call: StepContext, args: OfQuote) -> LaunchedInstances:
+@tool(args_schema=OfQuote)
+async def launch_environment(call: StepContext, quote_id: Identifier) -> LaunchedInstances:
     """Launch the instances of a quote."""
-    order, settings = (await find_quote(args.quote_id)).order, OrderSettings()
+    order, settings = (await find_quote(quote_id)).order, OrderSettings()
     wanted = LaunchSpec(
         tool="launch_environment",
         image_id=settings.image_id,
@@ -138,9 +142,10 @@ async def launch_environment(call: StepContext, args: OfQuote) -> LaunchedInstan
     cost="free",
     execution=Execution(timeout=timedelta(seconds=15), max_attempts=1, provider="smtp"),
 )
-async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
+@tool(args_schema=OfQuote)
+async def mail_confirmation(call: StepContext, quote_id: Identifier) -> SentMail:
     """Mail the customer an order confirmation. It is sent when the transaction commits."""
-    message = confirmation_of(await find_quote(args.quote_id))
+    message = confirmation_of(await find_quote(quote_id))
     return await send(call, to=message.to[0], subject=message.subject, body=message.body)
 
 
@@ -149,8 +154,6 @@ TOOLSET = Toolset(
     AWS,
     MAIL,
     STRIPE,
-    hold_order_payment,
-    launch_environment,
-    mail_confirmation,
+    Toolset(hold_order_payment, launch_environment, mail_confirmation, lifespan=configured_providers),
     graph="order_desk.agent_real:desk",
 )

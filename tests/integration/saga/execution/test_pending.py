@@ -3,9 +3,11 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import pytest
+from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
@@ -26,10 +28,13 @@ from tests.support.sagas.env import SagaEnv
 
 
 @compensable(undo=lambda: None)
-async def hasty_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
+@tool(args_schema=Transfer)
+async def hasty_transfer(
+    call: StepContext, deadline: timedelta, poll_after: timedelta, **_unused: object
+) -> Paid | Pending:
     """Reports back before it answers."""
     BOOKS[call.saga_id].transfer = await complete(activity.client(), StepCompletion(key=call.key, **PAID))
-    return args.pending()
+    return Pending(reference="tr_1", deadline=deadline, poll_after=poll_after)
 
 
 SERVED = Toolset(SLOW_BANK, hasty_transfer)

@@ -66,7 +66,7 @@ class Gateway:
         return UndoResult(effective=self.answers[key])
 
     def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
-        async def refund(call: StepContext, _args: Nothing, _result: Nothing | None) -> UndoResult:
+        async def refund(call: StepContext, _result: Nothing | None) -> UndoResult:
             return self.refund(call.key)
 
         async def find() -> Nothing | None:
@@ -75,12 +75,12 @@ class Gateway:
         execution = Execution(max_attempts=1, on_failure=on_failure)
 
         @compensable(undo=refund, guarantees=Guarantees(idempotent=True), execution=execution)
-        async def pay(_call: StepContext, _args: Nothing) -> Nothing:
+        async def pay() -> Nothing:
             """Pay."""
             return self.send()
 
         @irreversible(probe=find, approval="never")
-        async def wire(_call: StepContext, _args: Nothing) -> Nothing:
+        async def wire() -> Nothing:
             """Wire money."""
             return self.send()
 
@@ -132,7 +132,7 @@ async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> Non
         del result, arrivals[0]
 
     @compensable(undo=close, probe=find)
-    async def open_ticket(_call: StepContext, _args: Nothing) -> Nothing:
+    async def open_ticket() -> Nothing:
         """Open a ticket."""
         arrivals.extend(activity.info().scheduled_time + timedelta(seconds=delay) for delay in (3, 25))
         raise ToolUnavailable("504 from the gateway, twice")

@@ -213,9 +213,9 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
         return listed
 
     @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips))
-    async def give_tip(call: StepContext, args: Tip) -> Tip:
-        listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * args.given.amount, currency="eur"))
-        return args
+    async def give_tip(call: StepContext, given: Money) -> Tip:
+        listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * given.amount, currency="eur"))
+        return Tip(given=given)
 
     step = PlannedStep(tool="give_tip", args={"given": {"amount": 100, "currency": "eur"}})
     with isolated(Countermand(give_tip, name="tips")) as sagas:
@@ -235,9 +235,9 @@ async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> N
         return listed
 
     @irreversible(approval="never", monitoring=Monitoring(list_effects=list_fees))
-    async def charge_fee(call: StepContext, args: Fee) -> Fee:
+    async def charge_fee(call: StepContext, cents: int) -> Fee:
         listed.extend(ListedEffect(key=call.step_key, kind="fee", id=fee) for fee in ("first", "first", "second"))
-        return args
+        return Fee(cents=cents)
 
     with isolated(Countermand(charge_fee, name="fees")) as sagas:
         await sagas.arun_plan(Plan(steps=(PlannedStep(tool="charge_fee", args={"cents": 100}),)))
@@ -258,13 +258,13 @@ async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None
         return listed
 
     @irreversible(approval="never")
-    async def tip_waiter(call: StepContext, args: Tip) -> Tip:
+    async def tip_waiter(call: StepContext, cents: int) -> Tip:
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1"))
-        return args
+        return Tip(cents=cents)
 
     @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips), formerly="tip_waiter")
-    async def tip_staff(_call: StepContext, args: Tip) -> Tip:
-        return args
+    async def tip_staff(cents: int) -> Tip:
+        return Tip(cents=cents)
 
     with isolated(Countermand(tip_waiter, name="renamed-tips")) as sagas:
         await sagas.arun_plan(Plan(steps=(PlannedStep(tool="tip_waiter", args={"cents": 100}),)))

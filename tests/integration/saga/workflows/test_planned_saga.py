@@ -14,7 +14,6 @@ from countermand import (
     Principal,
     SagaReport,
     SagaState,
-    StepContext,
     Toolset,
     irreversible,
 )
@@ -34,15 +33,15 @@ class Parcel(FrozenModel):
 
 
 @irreversible(approval="never", cost="free")
-async def ship_parcel(_step: StepContext, args: Parcel) -> Parcel:
+async def ship_parcel() -> Parcel:
     """Ship a parcel."""
-    return args
+    return Parcel()
 
 
 @irreversible(approval="always", cost="free")
-async def ship_valuables(_step: StepContext, args: Parcel) -> Parcel:
+async def ship_valuables() -> Parcel:
     """Ship a parcel, once a person has approved it."""
-    return args
+    return Parcel()
 
 
 SERVED = Toolset(ship_parcel, ship_valuables)

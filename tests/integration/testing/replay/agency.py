@@ -1,6 +1,6 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""A travel agency of two agents, whose tools are typed or plain, and whose undo can be broken."""
+"""A travel agency of two agents, whose tools run on a worker or in the graph, and whose undo can be broken."""
 
 from dataclasses import dataclass, field
 from itertools import count
@@ -68,14 +68,15 @@ class Agency:
 
         return book
 
-    def typed_tool(self) -> BaseTool:
-        async def cancel(call: StepContext, _args: Wish, _result: Booking | None) -> None:
+    def worker_tool(self) -> BaseTool:
+        async def cancel(call: StepContext, _result: Booking | None) -> None:
             self.remove(call.step_key)
 
-        @compensable(undo=cancel, guarantees=Guarantees(idempotent=True))
-        async def book(call: StepContext, args: Wish) -> Booking:
+        @compensable(undo=cancel, guarantees=Guarantees(idempotent=True)).on_worker
+        @tool(args_schema=Wish)
+        async def book(call: StepContext, item: str, card_token: str) -> Booking:  # noqa: ARG001 - part of the schema
             """Book an item."""
-            return self.add(call.key, args.item)
+            return self.add(call.key, item)
 
         return book
 
@@ -88,7 +89,7 @@ def transfer_to_hotels(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]
 
 
 CARD = {"card_token": "tok_visa"}
-"""A bundle masks it, and the typed tool requires a pattern of it."""
+"""A bundle masks it, and the worker's tool requires a pattern of it."""
 
 SCRIPT = (
     ScriptStep(calls=(ScriptCall(tool="book", args={"item": "flight", **CARD}),)),

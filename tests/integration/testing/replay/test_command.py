@@ -86,7 +86,7 @@ def agency(sagas: Countermand, monkeypatch: pytest.MonkeyPatch) -> Agency:
     """An agency whose graph is ``travel:agent``, and whose state is ``travel:state``."""
     agency = Agency()
     module = ModuleType("travel")
-    vars(module).update(agent=two_agents(sagas, agency.typed_tool()), state=agency.state)
+    vars(module).update(agent=two_agents(sagas, agency.worker_tool()), state=agency.state)
     monkeypatch.setitem(sys.modules, "travel", module)
     return agency
 

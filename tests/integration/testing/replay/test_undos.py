@@ -14,10 +14,10 @@ from tests.support.own_graphs import Desk
 
 @pytest.mark.nightly
 @pytest.mark.sampled(every=2)
-@pytest.mark.parametrize(("kind", "served"), [("typed", False), ("typed", True), ("plain", True)])
+@pytest.mark.parametrize(("kind", "served"), [("worker", False), ("worker", True), ("plain", True)])
 async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *, served: bool) -> None:
     agency = Agency()
-    graph = two_agents(sagas, agency.typed_tool() if kind == "typed" else agency.plain_tool())
+    graph = two_agents(sagas, agency.worker_tool() if kind == "worker" else agency.plain_tool())
     if served:
         turn = await sagas.chat(sagas.serve(graph, name="agency")).asay("A trip")
         path = await saved(sagas, turn.saga.id)
@@ -39,8 +39,8 @@ async def test_agents_in_subgraphs_are_replayed(sagas: Countermand, kind: str, *
     [
         ("plain", "hotel", "raises", "the undo of book has failed"),
         ("plain", "hotel", "empty", "the undo of book has not restored the state: .* is flight"),
-        ("typed", "hotel", "wrong key", "the undo of book has not restored the state: .* is flight"),
-        ("typed", "nothing", "raises", "book could not be revoked"),
+        ("worker", "hotel", "wrong key", "the undo of book has not restored the state: .* is flight"),
+        ("worker", "nothing", "raises", "book could not be revoked"),
         ("plain", "nothing", "wrong key", "the undo of book has not restored the state: .* is hotel"),
     ],
 )
@@ -48,7 +48,7 @@ async def test_a_broken_undo_fails_the_test(
     sagas: Countermand, kind: str, sold_out: str, bug: Bug, problem: str
 ) -> None:
     agency = Agency(sold_out=sold_out)
-    graph = two_agents(sagas, agency.typed_tool() if kind == "typed" else agency.plain_tool())
+    graph = two_agents(sagas, agency.worker_tool() if kind == "worker" else agency.plain_tool())
     path = await recorded(sagas, graph, "A trip")
     agency.rows.clear()
     replay_bundle(graph, path, real=["book"], state=agency.state)
@@ -73,7 +73,7 @@ async def test_a_state_that_shows_no_effect_verifies_no_undo(sagas: Countermand)
 @pytest.mark.parametrize("kind", ["lost-response", "failing-undo"])
 async def test_a_fault_reaches_the_provider_only_through_real_tools(sagas: Countermand, kind: str) -> None:
     agency = Agency()
-    graph = two_agents(sagas, agency.typed_tool())
+    graph = two_agents(sagas, agency.worker_tool())
     path = await recorded(sagas, graph, "A trip")
     agency.rows.clear()
 

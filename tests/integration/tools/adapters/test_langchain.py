@@ -11,7 +11,7 @@ from countermand import Plan, PlannedStep, SagaState, Trust, compensable, irreve
 from countermand.saga import PlannedSaga
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
-from countermand.saga.model.types import CallOutcome, JsonObject, ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.model.types import CallOutcome, ProbeAnswer, ProbeResult, StepContext
 from countermand.tools import ToolDeclarationError
 from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
@@ -49,7 +49,7 @@ def seats_left() -> int:
 
 @pytest.fixture
 async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    async def find(call: StepContext, _args: JsonObject) -> ProbeResult[Booking]:
+    async def find(call: StepContext) -> ProbeResult[Booking]:
         payment_id = f"pay-{call.step_key}"
         if payment_id in SHOP.paid:
             return ProbeResult(ProbeAnswer.LANDED, Booking(payment_id=payment_id))

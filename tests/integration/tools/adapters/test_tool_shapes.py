@@ -156,10 +156,10 @@ def test_a_tool_of_a_toolset_works_in_a_graph(sagas: Countermand) -> None:
     def put_back(call_key: str) -> None:
         held[call_key] = None
 
-    @compensable(undo=put_back)
-    async def take_thing(call: StepContext, args: Thing) -> Thing:
-        held[call.key] = args
-        return args
+    @compensable(undo=put_back).on_worker
+    async def take_thing(call: StepContext, what: str) -> Thing:
+        held[call.key] = Thing(what=what)
+        return Thing(what=what)
 
     agent = create_agent(Scripted(script=["take_thing:map", "!"]), [take_thing])
     with pytest.raises(SagaRolledBack), sagas.transaction():

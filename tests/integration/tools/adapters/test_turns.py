@@ -17,9 +17,10 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.tool_options import Execution
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
-from countermand.saga.model.types import JsonObject, StepContext
-from countermand.tools.decorators import read_only
+from countermand.saga.model.types import EffectKind, JsonObject, StepContext
+from countermand.tools.adapters.saga_tool_factory import declare_builtin
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
@@ -153,12 +154,21 @@ class Careless(BaseModel):
         return {"ada": "Ada"}[name]
 
 
-@read_only
-async def look_up_name(call: StepContext, args: Careless) -> Careless:
-    """Look up a name."""
-    del call
+async def _look_up(_call: StepContext, args: Careless) -> Careless:
     return args
 
+
+# LangChain does not validate the arguments of a built-in tool, so the saga is the first to run this validator.
+look_up_name = declare_builtin(
+    ToolSpec(
+        name="look_up_name",
+        description="Look up a name.",
+        effect=EffectKind.READ,
+        args=Careless,
+        result=Careless,
+        forward=_look_up,
+    )
+)
 
 SERVED = Toolset(look_up_name)
 

@@ -13,7 +13,7 @@ from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.operations import settled
 from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext
 from countermand.saga.recovery.residuals_client import latest_report
 from countermand.testing.servers import until
 from countermand.tools.adapters.result_serialization import UntypedResult
@@ -36,7 +36,7 @@ def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     return run
 
 
-async def _finds_nothing(_step: StepContext, _args: JsonObject) -> ProbeResult[UntypedResult]:
+async def _finds_nothing(_step: StepContext) -> ProbeResult[UntypedResult]:
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 

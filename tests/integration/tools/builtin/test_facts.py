@@ -26,23 +26,19 @@ class City(FrozenModel):
     name: str
 
 
-class Asked(FrozenModel):
-    pass
-
-
 class StoredCity(FrozenModel):
     city: City | None
 
 
-@read_only
-async def keep_city(call: StepContext, args: City) -> StoredCity:
+@read_only().on_worker
+async def keep_city(call: StepContext, name: str) -> StoredCity:
     """Store the customer's city."""
-    await put_fact(call, "city", args)
-    return StoredCity(city=args)
+    await put_fact(call, "city", City(name=name))
+    return StoredCity(city=City(name=name))
 
 
-@read_only
-async def kept_city(call: StepContext, args: Asked) -> StoredCity:  # noqa: ARG001 - a tool takes arguments
+@read_only().on_worker
+async def kept_city(call: StepContext) -> StoredCity:
     """Read the customer's city."""
     return StoredCity(city=await get_fact(call, "city", City))
 

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import SagaState, StepContext, Toolset, read_only
+from countermand import SagaState, Toolset, read_only
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER
@@ -30,7 +30,7 @@ class Manual(BaseModel):
 
 
 @read_only
-async def read_manual(_call: StepContext, _args: Manual) -> Manual:
+async def read_manual(text: str = "") -> Manual:  # noqa: ARG001 - part of the schema
     """Read the manual."""
     return Manual(text="x" * 18_000)
 

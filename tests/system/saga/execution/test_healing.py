@@ -60,22 +60,22 @@ class Bank:
         self.pending_debit = False
         self._down_since: datetime | None = None
 
-        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> UndoResult | Pending:
+        async def reverse(_call: StepContext, account: str, _result: Entry | None) -> UndoResult | Pending:
             now = activity.info().scheduled_time
             self._down_since = self._down_since or now
-            if args.account == "credit" and now - self._down_since < self.outage:
+            if account == "credit" and now - self._down_since < self.outage:
                 raise ToolUnavailable("down for customer Ada")
-            if args.account == "debit" and self.pending_debit:
+            if account == "debit" and self.pending_debit:
                 return Pending(reference="r1", deadline=timedelta(days=1))
-            self.reversed.append(args.account)
+            self.reversed.append(account)
             return UndoResult(effective=True)
 
         @compensable(undo=reverse, execution=Execution(undo_attempts=1))
-        async def post(_call: StepContext, args: Entry) -> Entry:
+        async def post(account: str) -> Entry:
             """Post an entry."""
-            if args.account == "closed":
+            if account == "closed":
                 raise ToolRefused("the account is closed")
-            return args
+            return Entry(account=account)
 
         self.tools = Toolset(post)
 

@@ -16,7 +16,6 @@ from countermand import (
     Plan,
     PlannedStep,
     SagaState,
-    StepContext,
     ToolRefused,
     Toolset,
     compensable,
@@ -58,9 +57,9 @@ async def restore_page(text: str, result: Text) -> None:
 
 
 @compensable(undo=restore_page, locks="page:{page}")
-async def append_text(_call: StepContext, args: Text) -> Text:
-    before = Text(page=args.page, text=pages[args.page])
-    pages[args.page] += args.text
+async def append_text(page: str, text: str) -> Text:
+    before = Text(page=page, text=pages[page])
+    pages[page] += text
     return before
 
 

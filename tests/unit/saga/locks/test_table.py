@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from countermand import FrozenModel, StepContext, irreversible
+from countermand import FrozenModel, irreversible
 from countermand.saga.locks.table import LockRelease, LockRequest, LockTable
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import lock_names, loses_deadlock
@@ -92,8 +92,8 @@ class Account(FrozenModel):
 
 @pytest.mark.parametrize("template", ["{acount}", "{account.id}", "{}", "{account"])
 def test_a_template_that_would_lock_nothing_is_rejected(template: str) -> None:
-    def close(_call: StepContext, args: Account) -> Account:
-        return args
+    def close(account: str) -> Account:
+        return Account(account=account)
 
     with pytest.raises(ToolDeclarationError, match="the lock"):
         irreversible(locks=template)(close)

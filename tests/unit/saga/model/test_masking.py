@@ -16,7 +16,7 @@ from countermand.saga.model.masking import (
     secret_field,
     without_password,
 )
-from countermand.saga.model.types import FrozenModel, StepContext
+from countermand.saga.model.types import FrozenModel
 from countermand.saga.storage.database import open_database
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.decorators import read_only
@@ -183,15 +183,15 @@ def test_a_tool_with_a_secret_argument_is_refused_at_import() -> None:
     with pytest.raises(ToolDeclarationError, match=r"argument 'cvc' is a secret.*pass a reference"):
 
         @read_only
-        async def check_code(_call: StepContext, args: Named) -> Harmless:  # pyright: ignore[reportUnusedFunction]
-            return Harmless(card_token=args.cvc, secret_id="", page_token="")
+        async def check_code(cvc: str) -> Harmless:
+            return Harmless(card_token=cvc, secret_id="", page_token="")
 
 
 def test_a_tool_with_a_secret_result_is_refused_at_import() -> None:
     with pytest.raises(ToolDeclarationError, match="result 'code' is a secret"):
 
         @read_only
-        async def tell_code(_call: StepContext, _args: Harmless) -> Typed:  # pyright: ignore[reportUnusedFunction]
+        async def tell_code(card_token: str, secret_id: str, page_token: str) -> Typed:  # noqa: ARG001 - part of the schema
             return Typed(code=SecretStr("42"))
 
 

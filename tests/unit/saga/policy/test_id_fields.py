@@ -3,7 +3,7 @@
 import pytest
 from pydantic import BaseModel, Field
 
-from countermand import StepContext, Trust, read_only
+from countermand import Trust, read_only
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.policy.ownership import foreign_id
 
@@ -17,27 +17,27 @@ class Payment(BaseModel):
     payment_id: str = Field(alias="id")
 
 
-async def look_up(_step: StepContext, args: Refund) -> Payment:
+async def look_up(refund: Refund) -> Payment:
     """Look up a payment."""
-    return Payment(id=args.reference)
+    return Payment(id=refund.reference)
 
 
 @pytest.mark.parametrize("field", ["reference", "source"])
 def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
     declared = read_only(trust=Trust(argument_ids={"from": "account"}))(look_up)
 
-    assert foreign_id(declared.declaration, {field: "x"}, [], [declared.declaration]) == f"{field} 'x'"
-    assert foreign_id(declared.declaration, {field: "x"}, ["payment/x", "account/x"], [declared.declaration]) is None
+    assert foreign_id(declared.declaration, {"refund": {field: "x"}}, [], [declared.declaration]) == f"{field} 'x'"
+    assert (
+        foreign_id(declared.declaration, {"refund": {field: "x"}}, ["payment/x", "account/x"], [declared.declaration])
+        is None
+    )
 
 
 def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
-    class Merge(BaseModel):
-        payment_ids: dict[str, str]
-
     @read_only
-    async def merge(_step: StepContext, args: Merge) -> Payment:
+    async def merge(payment_ids: dict[str, str]) -> Payment:
         """Show the merge of payments into others."""
-        return Payment(id=min(args.payment_ids))
+        return Payment(id=min(payment_ids))
 
     assert (
         foreign_id(merge.declaration, {"payment_ids": {"theirs": "a"}}, ["payment/a"], [merge.declaration])

@@ -99,9 +99,9 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
         [step.step_key] for step in (launching, balancing, routing)
     ]
 
-    assert (await restore_host_name(undo_of(routing), route, routed)).effective
-    assert finished(await delete_balancer(undo_of(balancing), balance, balancer)).effective
-    assert finished(await terminate_instances(undo_of(launching), launch, instances)).effective
+    assert (await restore_host_name(undo_of(routing), **dict(route), result=routed)).effective
+    assert finished(await delete_balancer(undo_of(balancing), balancer)).effective
+    assert finished(await terminate_instances(undo_of(launching), instances)).effective
     assert [
         await tool.declaration.monitoring.list_effects()
         for tool in tools

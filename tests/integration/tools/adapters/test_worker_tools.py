@@ -18,7 +18,7 @@ from langgraph.prebuilt import ToolNode
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, FrozenModel, SagaRolledBack, StepContext, Toolset, compensable
+from countermand import Countermand, FrozenModel, SagaRolledBack, Toolset, compensable
 from countermand.saga.model.toolset import bound
 from countermand.tools import JsonObject, ToolDeclarationError
 from countermand.tools.providers import stripe
@@ -36,10 +36,10 @@ class Posting(FrozenModel):
     amount: int
 
 
-@compensable(undo=lambda: None, cost="free")
-async def update_balance(_call: StepContext, args: Posting) -> Posting:
+@compensable(undo=lambda: None, cost="free").on_worker
+async def update_balance(account: int, amount: int) -> Posting:
     """Add to a balance by reading and writing it."""
-    return args
+    return Posting(account=account, amount=amount)
 
 
 class Calling(Scripted):
@@ -153,9 +153,9 @@ async def test_a_tool_runs_only_with_the_lifespan_of_its_toolset(
             yield
 
     @compensable(undo=lambda: None)
-    async def hang_up(_call: StepContext, args: Coat) -> Coat:
-        connection.get().append(args.what)
-        return args
+    async def hang_up(what: str) -> Coat:
+        connection.get().append(what)
+        return Coat(what=what)
 
     tools = Toolset(hang_up, lifespan=connect)
 
