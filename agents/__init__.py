@@ -1,4 +1,4 @@
-"""Agents: wrapped graphs, teams, models, conversations and batches.
+"""Agents: wrapped graphs, models, conversations and batches.
 
 The public names here are optional tools and middleware for a graph, and the results of turns.
 

@@ -1,7 +1,5 @@
 from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware as KeepOpenMiddleware
 from countermand.agents.langgraph.builtin_tools import abort_transaction as abort_transaction
-from countermand.agents.team.agent import Agent as Agent
-from countermand.agents.team.team import Team as Team
 from countermand.application.client import Countermand as Countermand
 from countermand.payloads.encryption import EncryptionError as EncryptionError
 from countermand.runtime.callback_urls import callback_url as callback_url

@@ -22,7 +22,7 @@ def make_private_folder(folder: Path) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
 
 
-# One-line errors for the files that users write: teams, scripts and prices.
+# One-line errors for the files that users write: scripts and prices.
 
 
 def dotted(location: Location) -> str:

@@ -72,8 +72,6 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
     conversation before that fills the model's window, and repeats a request whose answer broke off.
 
     Args:
-        model: The name of the agent's own model, which no turn replaces.
-        keeps_model: Whether the same holds for the model that ``create_agent`` was given.
         max_model_calls: A run is rolled back if its agents need more answers for one message of the user.
 
     Example::
@@ -82,9 +80,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         sagas.wrap(agent).invoke({"messages": ["A flight to Oslo"]}, context=TurnContext(confirmed=True))
     """
 
-    def __init__(self, *, model: str = "", keeps_model: bool = False, max_model_calls: int = 40) -> None:
-        self._own_model = model
-        self._keeps_model = keeps_model
+    def __init__(self, *, max_model_calls: int = 40) -> None:
         self._max_model_calls = max_model_calls
         # A provider's client repeats a request that is refused, but not one whose stream fails.
         self._retries = ModelRetryMiddleware[Any, Any](max_retries=1, retry_on=is_temporary, on_failure="error")
@@ -115,9 +111,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
         if _count_call(request.messages) > self._max_model_calls:
             why = f"the turn was stopped after {self._max_model_calls} model calls (max_model_calls)"
             raise SagaFailed(RollbackCause(kind=CauseKind.LIMIT, message=why))
-        name = ""
-        if not self._keeps_model:
-            name = self._own_model or _context_of(request).model
+        name = _context_of(request).model
         # The audit log names the model as the user has, and gets that name from the call's metadata.
         named = merge_configs(ensure_config(), {"metadata": {MODEL_NAME: name}})
         try:

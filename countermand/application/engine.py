@@ -61,7 +61,7 @@ class WorkerOptions:
 
     Attributes:
         is_worker: Whether it is a dedicated worker, whose exit does not wait for the rollbacks of dead processes.
-        queues: None for a process that only runs graphs, and leaves their sagas to the workers of its task queue.
+        queues: Which of the task queues for chats and for batches it serves.
         build_id: Overrides that of the settings.
         runtime: Temporal's runtime of a dedicated worker, with its log and its metrics.
         metrics: The address at which an application serves its metrics. A worker has a ``runtime`` instead.
@@ -70,7 +70,7 @@ class WorkerOptions:
     """
 
     is_worker: bool = False
-    queues: Queues | None = "all"
+    queues: Queues = "all"
     build_id: str | None = None
     runtime: Runtime | None = None
     metrics: str | None = None
@@ -124,8 +124,7 @@ class ApplicationEngine(TransactionEngine):
         self.is_development = settings.embedded
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0
 
-        # A process that only runs graphs is not part of a build: the sagas of any build must reach it.
-        build_id = (worker_options.build_id or settings.build_id) if worker_options.queues else None
+        build_id = worker_options.build_id or settings.build_id
         self.deployment = deployment_of(task_queue, build_id) if build_id else None
 
         # These only prepare the workers. ``_run_workers`` starts them, and again after a failure.
@@ -243,9 +242,8 @@ class ApplicationEngine(TransactionEngine):
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                # A process without queues runs no rollbacks, and a dedicated worker is not a short script.
-                waits_for_others = self._worker_options.queues is not None and not self._worker_options.is_worker
-                if waits_for_others and self._is_connected():
+                # A dedicated worker is not a short script.
+                if not self._worker_options.is_worker and self._is_connected():
                     await self._finish_others(self._client.result())
         self._stop.set()
 

@@ -126,14 +126,6 @@ _add_command(
     """,
 )
 _add_command(
-    "agents:agents",
-    _DEVELOP,
-    """Show a graph's agents, their tools, limits and handoffs.
-
-    Example: countermand agents show --graph app:agent
-    """,
-)
-_add_command(
     "approvals:approvals",
     _INSPECT,
     """List tool calls that wait for approval; grant or refuse them.

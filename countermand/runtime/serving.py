@@ -46,7 +46,7 @@ async def serving(
     *,
     activities: ToolActivities | None = None,
     interceptors: Sequence[Interceptor] = (),
-    queues: Queues | None = "all",
+    queues: Queues = "all",
     build_id: str | None = None,
     runtime: Runtime | None = None,
     patience: float = 0.0,

@@ -48,7 +48,7 @@ async def run_workers(
     client: Client,
     *,
     task_queue: str,
-    queues: Queues | None = "all",
+    queues: Queues = "all",
     build_id: str | None = None,
     drain: timedelta = SHORT_DRAIN,
 ) -> AsyncGenerator[None]:
@@ -59,8 +59,7 @@ async def run_workers(
     Args:
         client: Connected with ``CountermandPlugin``.
         task_queue: The queue of chats; the names of the others are derived from it.
-        queues: Which queues to serve. A separate process for batches leaves more processor time to chats. With
-            None, this serves no queue, and only provides for the graphs that are added to the plugin.
+        queues: Which queues to serve. A separate process for batches leaves more processor time to chats.
         build_id: The version of the code and its toolsets; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
@@ -87,8 +86,7 @@ async def run_workers(
         run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
         workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]
 
-    # The plugin enters these two for each of its workers. But a graph's worker has no plugin, and with ``queues=None``
-    # there is no other worker.
+    # The plugin enters these two for each of its workers. But a graph's worker has no plugin.
     async with tools_of(client).connected(), plugin_of(client).graphs.hosting(client), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)

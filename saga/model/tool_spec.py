@@ -3,10 +3,10 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Generic, Literal, Protocol, Self
+from typing import Any, Generic, Protocol, Self
 
 from pydantic import BaseModel
-from typing_extensions import TypeVar, override
+from typing_extensions import TypeVar
 
 from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.declaration_site import DeclarationSite
@@ -17,7 +17,6 @@ from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
 from countermand.saga.model.types import (
     EffectKind,
-    FrozenModel,
     ObjectSnapshot,
     Principal,
     ProbeResult,
@@ -27,9 +26,6 @@ from countermand.saga.model.types import (
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
 ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
-
-_ADVISE_KEY = "send call.key, find the effect by call.step_key in the undo, and declare Guarantees(idempotent=True)"
-_ADVISE_FENCING = "have the provider reject a call after its undo, and declare rejects_late_calls=True"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -228,49 +224,3 @@ class DeclaredTool(Protocol[ArgsT, ResultT]):
     def declaration(self) -> ToolSpec[ArgsT, ResultT]:
         """The tool as a saga runs it."""
         ...
-
-
-# What a rollback can guarantee for an unanswered call, and how the tool could strengthen that guarantee.
-
-
-class RollbackGuarantee(FrozenModel):
-    """What a rollback guarantees for an unanswered call. ``to_raise`` says how to strengthen that, if possible."""
-
-    level: Literal["read", "fenced", "checked", "manual"]
-    meaning: str
-    to_raise: str = ""
-
-    @override
-    def __str__(self) -> str:
-        summary = f"{self.level}: {self.meaning}"
-        return f"{summary}. To raise it: {self.to_raise}" if self.to_raise else summary
-
-
-def _recovery_of(tool: ToolSpec) -> str:
-    if tool.repeatable:
-        return "retried, then"
-    return "probed until it is found or can be resent, or else" if tool.may_resend_after_probe else "not resent, but"
-
-
-def guarantee_of(tool: ToolSpec) -> RollbackGuarantee:
-    """The guarantee that follows from what a tool declares."""
-    if tool.effect is EffectKind.READ:
-        return RollbackGuarantee(level="read", meaning="it has no effect")
-
-    opening = f"an unanswered call is {_recovery_of(tool)}"
-    window = f"{tool.late_window.total_seconds():g} s"
-    if tool.fenced:
-        return RollbackGuarantee(level="fenced", meaning=f"{opening} undone for good")
-
-    can_find_effect = tool.undoes_by_key or tool.probe
-    if tool.undo and can_find_effect:
-        meaning = f"{opening} undone if it landed, and watched for {window}"
-        to_raise = _ADVISE_FENCING if tool.undoes_by_key else _ADVISE_KEY
-        return RollbackGuarantee(level="checked", meaning=meaning, to_raise=to_raise)
-    if tool.probe:
-        return RollbackGuarantee(level="checked", meaning=f"{opening} looked for during {window}; it can't be undone")
-
-    to_raise = f"pass probe=; or {_ADVISE_KEY}" if tool.undo else "pass probe="
-    return RollbackGuarantee(
-        level="manual", meaning=f"{opening} left in doubt, for a person to decide", to_raise=to_raise
-    )

@@ -102,12 +102,6 @@ def needed_by_owns(tool: ToolSpec, owned: Iterable[str]) -> list[str]:
     return [id_ for id_ in owned if id_.partition("/")[0] in needed_kinds]
 
 
-def unchecked_ids(tool: ToolSpec, tools: Collection[ToolSpec]) -> list[str]:
-    """Return the arguments that are named like ids, but are not checked for ownership."""
-    named = kinds_in(tool.args, tool.trust.argument_ids)
-    return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
-
-
 def returned_kinds(tool: ToolSpec, args: JsonValue, tools: Collection[ToolSpec]) -> dict[str, str]:
     """The kinds of a call's ids that one of ``tools`` returns, by their fields."""
     return {found.field: found.kind for found in id_fields(tool, args) if _is_checked(tool, found.kind, tools)}

@@ -14,10 +14,10 @@ from tests.support.public_types import OPAQUE, annotations_of, exported, unexpor
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent AnswerConflict Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
+        AnswerConflict Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
         FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal ProbeResult
-        SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext Team ToolRefused
+        SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
         ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
         read_only restorable
     """,
@@ -59,7 +59,7 @@ PUBLIC = {
 
 UNEXPORTED = """
     ApprovalRequest CallOutcome ChatModel CheckReport Conversation DeclaredTool EffectOptions
-    ExpectedOutcome FaultOutcome FaultTrial GraphWrapper JobConfirmation JobPhase BatchLineResult LockWait ModelCost
+    ExpectedOutcome FaultOutcome FaultTrial JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview

@@ -145,7 +145,6 @@ GRAPH_TESTS = (
     "agents/chat/test_served_threads.py",
     "agents/langgraph",
     "agents/middleware",
-    "agents/team",
     "application",
     "saga/client",
     "saga/execution/test_forward_recovery.py",

@@ -15,7 +15,7 @@ from sse_starlette.sse import AppStatus
 from countermand.agents.chat.client import ChatClient
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
-from countermand.cli.options.graphs import Configurable, GraphChoice, TeamChoice, load_selected_graph
+from countermand.cli.options.graphs import Configurable, GraphChoice, load_selected_graph
 from countermand.cli.options.http_server import UsersFile, listen_on, load_access_control, serve_http, url_of
 from countermand.cli.options.sagas import local_user
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
@@ -46,7 +46,6 @@ async def web(
         tuple[str, ...], Parameter(help="Another name under which browsers reach the page; can be repeated.")
     ] = (),
     model: Annotated[str | None, Parameter(help="The model of new conversations.")] = None,
-    team: TeamChoice = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
     users_answer: Annotated[
@@ -55,7 +54,7 @@ async def web(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    selected = load_selected_graph(graph, team, leave_to_workers=True).configured(configurable)
+    selected = load_selected_graph(graph, leave_to_workers=True).configured(configurable)
     settings = selected.settings
     served = selected.graph
     chosen = selected.choose_model(model)
@@ -123,9 +122,8 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            # This process always serves a team. It serves the user's own graph, which is the kind that has a task
-            # queue, only on embedded servers. Workers serve all other graphs.
-            graph_runs_here = team or (served.task_queue and settings.embedded)
+            # Only the user's own graph has a task queue. On a cluster, workers serve that graph too.
+            graph_runs_here = served.task_queue and settings.embedded
             after_stop = "running turns wait for its next start" if graph_runs_here else "sagas continue"
             stderr().print(f"Open {link}\nCtrl-C stops the page; {after_stop}.", soft_wrap=True)
 

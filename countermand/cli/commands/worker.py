@@ -13,11 +13,9 @@ from countermand.application.client import Countermand
 from countermand.application.engine import WorkerOptions
 from countermand.cli.options.graphs import (
     ApplicationChoice,
-    TeamChoice,
     application_of_settings,
     choose_application,
     default_graph,
-    load_team,
 )
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.streams import log_to_stderr
@@ -39,7 +37,6 @@ async def worker(
     *,
     # Another way to pass ``application``, in the form that ``chat`` and ``batch`` take.
     graph: Annotated[str | None, Parameter(show=False)] = None,
-    team: TeamChoice = None,
     no_project: Annotated[
         bool, Parameter(help="Serve only the settings' task queue, and not an application's own.")
     ] = False,
@@ -55,15 +52,11 @@ async def worker(
 ) -> int:
     """Serve until a signal arrives."""
     chosen = application or graph
-    if not chosen and not team and not no_project:
+    if not chosen and not no_project:
         chosen = default_graph()
-    if chosen and team:
-        raise CommandError(f"{chosen} and --team both name the agents: omit one", USAGE)
 
     if chosen:
         sagas, served, name = choose_application(chosen)
-    elif team:
-        sagas, served, name = load_team(team)
     else:
         sagas = application_of_settings()
         served = None

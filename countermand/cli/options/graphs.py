@@ -2,14 +2,14 @@
 
 The first of these that is given decides:
 
-1. an option: ``--graph app:agent``, or ``--team team.yaml``;
+1. an option: ``--graph app:agent``;
 2. the setting ``COUNTERMAND_APP``: a graph, a ``Countermand`` or a toolset;
 3. ``langgraph.json`` in the current folder;
 4. the demo's toolset, if it is installed.
 
-A toolset may include a graph and models. ``--team`` builds a graph from a YAML file.
+A toolset may include a graph and models.
 
-Every worker serves a toolset's graph. The user's own graph or team is usually served by the command's own process. The
+Every worker serves a toolset's graph. The user's own graph is usually served by the command's own process. The
 sagas of the user's own graph run on its application's task queue, and the others on the settings' queue.
 """
 
@@ -30,7 +30,6 @@ from countermand.agents.models.names import check_model_name, check_provider, wi
 from countermand.application.langgraph_json import prepare_current_folder
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
-from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
@@ -38,7 +37,6 @@ from countermand.tools.loading import APP_VARIABLE, import_named, is_import_name
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_state import ChatGraph
-    from countermand.agents.team.team import Team
     from countermand.application.client import Countermand
 
 ApplicationChoice = Annotated[
@@ -52,7 +50,6 @@ GraphChoice = Annotated[
     str | None, Parameter(name="--graph", help="Your LangGraph graph: app:agent, or its name in langgraph.json.")
 ]
 
-TeamChoice = Annotated[str | None, Parameter(name="--team", help="A YAML file with a team, in place of a graph.")]
 
 Configurable = Annotated[
     tuple[str, ...],
@@ -107,7 +104,7 @@ class SelectedGraph:
         """Return the checked name of the model that is to answer, or "" if the graph uses its own.
 
         ``given`` is the option ``--model``. Without it, the model of the settings applies, but only to a graph on the
-        settings' task queue: a toolset's graph or a team, and not the user's own graph.
+        settings' task queue: a toolset's graph, and not the user's own graph.
 
         Raises:
             CommandError: The graph takes no model, or the model is unknown or unavailable.
@@ -164,55 +161,36 @@ def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]
     return values
 
 
-def load_selected_graph(graph: str | None, team: str | None = None, *, leave_to_workers: bool = False) -> SelectedGraph:
+def load_selected_graph(graph: str | None, *, leave_to_workers: bool = False) -> SelectedGraph:
     """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
     Without a name it is the graph of a toolset, which every worker serves.
 
     Args:
         graph: The option ``--graph``.
-        team: The option ``--team``.
         leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
     """
-    sagas, loaded, name = choose_graph(graph, team)
+    chosen = graph or default_graph()
+    sagas, loaded, name = choose_application(chosen) if chosen else _load_graph_of_toolset()
+    if loaded is None:
+        source = f"--graph {graph}" if graph else APP_VARIABLE
+        raise CommandError(f"{source} is a Countermand: name a graph, as in app:agent", USAGE)
 
-    is_graph_of_toolset = not (graph or team or default_graph())
-    if is_graph_of_toolset:
+    if not chosen:
         # Without a task queue of its own, the graph is left to the workers of the settings.
         described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
         return SelectedGraph(sagas.settings, sagas.tools, described)
 
-    # On a cluster, the user has deployed workers for their own graph. No worker is expected to have a team's file.
-    workers_have_graph = not team and not sagas.settings.embedded
-    if leave_to_workers and workers_have_graph:
+    # On a cluster, the user has deployed workers for their own graph.
+    if leave_to_workers and not sagas.settings.embedded:
         return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name))
 
     def start() -> None:
         at_exit.callback(sagas.close)
-        print_progress(f"Starting {team or name} …")
+        print_progress(f"Starting {name} …")
         sagas.serve(loaded, name=name)
 
     return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name), start)
-
-
-def choose_graph(graph: str | None, team: str | None) -> "tuple[Countermand, ChatGraph, str]":
-    """Load the graph of ``--graph`` or ``--team``, or else the default one, with its application and its name.
-
-    Raises:
-        CommandError: There is none, or it can't be loaded.
-    """
-    if graph and team:
-        raise CommandError("--graph and --team both name the agents: omit one", USAGE)
-    if team:
-        sagas, loaded, name = load_team(team)
-    elif chosen := graph or default_graph():
-        sagas, loaded, name = choose_application(chosen)
-    else:
-        sagas, loaded, name = _load_graph_of_toolset()
-    if loaded is None:
-        source = f"--graph {graph}" if graph else APP_VARIABLE
-        raise CommandError(f"{source} is a Countermand: name a graph, as in app:agent", USAGE)
-    return sagas, loaded, name
 
 
 def default_graph() -> str | None:
@@ -265,42 +243,8 @@ def _load_graph_of_toolset() -> LoadedApplication:
 
     sagas = application_of_settings()
     if sagas.tools.graph_name is None:
-        raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
+        raise CommandError("there is no agent: name your graph with --graph app:agent", USAGE)
     return LoadedApplication(sagas, as_chat_graph(load_graph(sagas.tools)), sagas.tools.graph_name)
-
-
-def load_team(file: str) -> LoadedApplication:
-    """Build the graph of a team's file. Its sagas and tools are left to the workers of the settings' task queue.
-
-    The graph's name is derived from the team, so that no process answers for another version of the file.
-
-    Raises:
-        CommandError: The team is invalid, or one of its models is unknown or unavailable.
-    """
-    from countermand.agents.team.team import Team  # noqa: PLC0415 - it loads LangChain's agents
-    from countermand.application.engine import WorkerOptions  # noqa: PLC0415 - it loads LangGraph
-
-    sagas = application_of_settings()
-    # This process only runs the graph, and serves no queue of sagas.
-    sagas.worker_options = WorkerOptions(queues=None)
-    try:
-        team = Team.load(file)
-        graph = _with_checked_models(team, sagas).build(sagas)
-    except CountermandError as error:
-        raise CommandError(f"--team: {error}", USAGE) from error
-
-    version = digest(team.model_dump(mode="json"))[-12:]
-    return LoadedApplication(sagas, graph, f"team-{version}")
-
-
-def _with_checked_models(team: "Team", sagas: "Countermand") -> "Team":
-    """Check each model that a team names, and return the team with the names that ``check_model`` returns."""
-    agents = list(team.agents)
-    for index, agent in enumerate(agents):
-        if isinstance(agent.model, str):
-            model = check_model(agent.model, sagas.tools, sagas.settings, source=f"--team: agent {agent.name}")
-            agents[index] = agent.model_copy(update={"model": model})
-    return team.model_copy(update={"agents": tuple(agents)})
 
 
 def serve_local_undos(graph: str | None) -> Settings:
@@ -326,11 +270,9 @@ def serve_local_undos(graph: str | None) -> Settings:
     return settings
 
 
-def graph_option(graph: str | None, team: str | None = None) -> str:
+def graph_option(graph: str | None) -> str:
     """The option by which the user has named the agents, for the commands that are suggested."""
-    if graph:
-        return f"--graph {shlex.quote(graph)}"
-    return f"--team {shlex.quote(team)}" if team else ""
+    return f"--graph {shlex.quote(graph)}" if graph else ""
 
 
 def check_model(name: str, tools: Toolset, settings: Settings, *, source: str) -> str:

@@ -1,4 +1,4 @@
-"""Teams, plans, reports, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
+"""Chats, plans, reports, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
 
 import asyncio
 import threading
@@ -10,12 +10,13 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
 from temporalio.client import Client
 
-from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, compensable
+from countermand import Countermand, Plan, PlannedStep, SagaRolledBack, compensable
 from countermand.operations import revoke
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import revoked_among
 from countermand.testing import ScriptedModel, until
 from countermand.testing.servers import DEADLINE
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 LENT: list[str] = []
@@ -43,13 +44,13 @@ def _nothing_lent() -> None:
     LENT.clear()
 
 
-async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
+async def test_a_chat_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
     model = ScriptedModel.calling("lend_title", {"title": "Dune"})
-    team = Team(agents=(Agent(name="clerk", instructions="Lend.", tools=("lend_title",), model=model),))
+    clerk = clerk_with(lend_title, model=model)
     plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
 
     with Countermand(lend_title, name="library", settings=sagas.settings) as library:
-        turn = library.chat(library.serve(team.build(library), name="team")).say("Dune, please")
+        turn = library.chat(library.serve(clerk, name="clerk")).say("Dune, please")
         loan = library.run_plan(plan, idempotency_key="loan")
         assert library.run_plan(plan, idempotency_key="loan") == loan == library.report(loan.id)
         assert (turn.text, LENT) == ("Done.", ["Dune", "Emma"])

@@ -161,7 +161,6 @@ def test_arguments_that_are_not_utf_8_are_rejected_with_the_options_name(
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        (("chat", "-m", "x", "--team"), "--team: team {}: not UTF-8"),
         (("chat", "-m", "x", "--model", "script:"), "--model: script {}: not UTF-8"),
         (("replay", "run"), "bundle {}: not UTF-8"),
         (("world", "serve", "--port", "0", "--db"), "--db: {}: file is not a database"),

@@ -1,1 +1,1 @@
-"""Models, teams and what users say to them."""
+"""Models, agents and what users say to them."""

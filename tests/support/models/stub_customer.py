@@ -22,7 +22,7 @@ from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation
 from order_desk.mail import SentMail
 from order_desk.payments import Payment
 from order_desk.stub.model import StubModel
-from tests.support.models.desks import ORDER_AGENT
+from tests.support.models.desks import ORDER_INSTRUCTIONS, ORDER_TOOLS
 
 Call = tuple[str, dict[str, JsonValue]]
 
@@ -53,14 +53,14 @@ class StubCustomer:
 
     persona: str = "order"
     confirmed: bool = False
-    offered: tuple[str, ...] = (*ORDER_AGENT.tools, "abort_transaction")
+    offered: tuple[str, ...] = (*ORDER_TOOLS, "abort_transaction")
     refuse: dict[str, str] = field(default_factory=dict)
     messages: list[BaseMessage] = field(default_factory=list)
     _numbers: "count[int]" = field(default_factory=lambda: count(1))
     _quotes: dict[str, QuoteOrder] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        told = ORDER_AGENT.instructions + (f"\n{CONFIRMED}\n" if self.confirmed else "")
+        told = ORDER_INSTRUCTIONS + (f"\n{CONFIRMED}\n" if self.confirmed else "")
         self.messages.insert(0, SystemMessage(told))
         named: list[JsonObject] = [{"type": "function", "function": {"name": name}} for name in self.offered]
         self.model = StubModel(persona=self.persona).bind_tools(named)

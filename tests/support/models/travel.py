@@ -1,4 +1,4 @@
-"""A team whose model makes the calls that a message spells out: ``book_item:flight commit_transaction``."""
+"""An agent whose model makes the calls that a message spells out: ``book_item:flight commit_transaction``."""
 
 from datetime import timedelta
 from uuid import uuid4
@@ -7,7 +7,10 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from typing_extensions import override
 
-from countermand import Agent, Countermand, Team, Toolset
+from countermand import Countermand, KeepOpenMiddleware, Toolset
+from countermand.agents import revoke_transaction
+from countermand.agents.chat.serving.graph_state import ChatGraph
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import Scripted
 from tests.support.providers.slow_bank import SLOW_BANK
 
@@ -23,7 +26,11 @@ class Obedient(Scripted):
         return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
 
 
-DESK = Agent(name="travel", instructions="Go.", tools=(*SLOW_BANK, "revoke_transaction"), model=Obedient(script=()))
-TRAVEL = Team(agents=(DESK,), keep_open=timedelta(hours=1))
+def travel_desk(keep_open: timedelta) -> ChatGraph:
+    tools = (*SLOW_BANK.declared, revoke_transaction)
+    agent = clerk_with(*tools, model=Obedient(script=()), name="travel", middleware=[KeepOpenMiddleware()])
+    return Countermand(SLOW_BANK, name="tests").wrap(agent, keep_open=keep_open)
+
+
 TOOLSET = Toolset(SLOW_BANK, graph="tests.support.models.travel:GRAPH")
-GRAPH = TRAVEL.build(Countermand(SLOW_BANK, name="tests"))
+GRAPH = travel_desk(timedelta(hours=1))

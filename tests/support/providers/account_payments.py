@@ -1,4 +1,4 @@
-"""A payment provider with 64-bit account numbers, and a team of one agent that may use it."""
+"""A payment provider with 64-bit account numbers."""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -6,19 +6,13 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import Policy, ProbeResult, StepContext, UndoResult
-from countermand.agents.team.team import Agent, Team
+from countermand import ProbeResult, StepContext, UndoResult
 from countermand.saga.model.policy import Money
 from countermand.saga.model.tool_options import Cost, Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.tools import ProbeAnswer
 from countermand.tools.decorators import compensable
-
-CLERK = Team(
-    agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),),
-    policy=Policy(approvals={"pay_out": "never"}),
-)
 
 PAYMENTS: dict[str, int] = {}
 """The provider's active payments in minor units, by idempotency key."""

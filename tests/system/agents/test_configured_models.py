@@ -1,4 +1,4 @@
-"""What LangChain's clients offer also works for a team: reasoning, fallbacks, callbacks, caching, files."""
+"""What LangChain's clients offer also works for a served agent: reasoning, fallbacks, callbacks, caching, files."""
 
 import json
 from base64 import b64encode
@@ -14,7 +14,7 @@ from temporalio.client import Client
 
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.model.model_usage import ModelCost
-from tests.support.models.own_team import chat_with
+from tests.support.models.own_model import chat_with
 from tests.support.models.signing_providers import SigningProviders, serve_signing_providers, signature_of
 
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {

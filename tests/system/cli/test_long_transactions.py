@@ -15,7 +15,7 @@ from countermand.saga.model.reports import PendingStep
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.own_graphs import settings_for
-from tests.system.cli.trip_files import TEAM, booked
+from tests.system.cli.trip_files import booked
 
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, pay with pm_card_threeDSecure2Required"
 
@@ -39,12 +39,11 @@ def _kill(*pids: int) -> None:
 
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
-        "COUNTERMAND_APP": "tests.system.cli.trip_files:TOOLSET",
+        "COUNTERMAND_APP": "order_desk.simulated_accounts:SIMULATED",
         "PYTHONPATH": str(Path(__file__).parents[3]),
     }
     commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})
-    (tmp_path / "team.yaml").write_text(TEAM.model_dump_json())
-    trip = ("chat", "--team", "team.yaml", "--session", "trip", "-m")
+    trip = ("chat", "--graph", "tests.system.cli.trip_files:travel_desk", "--session", "trip", "-m")
     impatient = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path), "STRIPE_CHALLENGE_MINUTES": "0.1"})
     async with impatient.up() as running:
         abandoned = await _challenge(impatient, "abandon")

@@ -36,7 +36,7 @@ async def test_a_command_without_an_agent_says_how_to_name_a_graph(commands: Com
     ran = await commands.run(*command.split())
 
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err == "error: there is no agent: name your graph with --graph app:agent, or a team with --team\n"
+    assert ran.err == "error: there is no agent: name your graph with --graph app:agent\n"
     assert not commands.folder.exists()
 
 

@@ -1,4 +1,4 @@
-"""Bookings as files, for a team; as a program, an own agent that answers one message and is then killed."""
+"""Bookings as files, for a chat; as a program, an own agent that answers one message and is then killed."""
 
 import os
 import signal
@@ -11,8 +11,8 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Agent, Countermand, KeepOpenMiddleware, SagaRolledBack, Team, ToolRefused, Toolset, compensable
-from order_desk.simulated_accounts import SIMULATED
+from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, ToolRefused, compensable
+from tests.support.models.clerk import clerk_with
 from tests.support.models.travel import Obedient
 from tests.support.own_graphs import GO, THREAD, Scripted
 
@@ -35,8 +35,10 @@ def book(what: str) -> str:
     return "booked"
 
 
-TOOLSET = Toolset(SIMULATED, book, models={"obedient": Obedient(script=())})
-TEAM = Team(agents=(Agent(name="travel", instructions="Go.", tools=("book",), model="obedient"),), keep_open=HOUR)
+def travel_desk() -> object:
+    clerk = clerk_with(book, model=Obedient(script=()), middleware=[KeepOpenMiddleware()])
+    return Countermand(book, name="travel").wrap(clerk, keep_open=HOUR)
+
 
 if __name__ == "__main__":
     with SqliteSaver.from_conn_string(f"{os.environ['TRIP_FOLDER']}/threads.db") as saver, suppress(SagaRolledBack):

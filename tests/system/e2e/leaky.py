@@ -2,11 +2,13 @@
 
 import os
 
+from countermand import Policy
 from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools.decorators import read_only
 from order_desk.toolset import DEMO
+from tests.support.models.desks import order_desk
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"
@@ -31,4 +33,5 @@ async def check_card(reference: str) -> CardOnFile:
     raise RuntimeError(f"{reference} of {CUSTOMER} was refused to {key}")
 
 
-TOOLS = Toolset(DEMO, look_up_card, check_card)
+TOOLS = Toolset(DEMO, look_up_card, check_card, graph="tests.system.e2e.leaky:desk")
+desk = order_desk(Policy(), "look_up_card", "check_card", of=TOOLS)

@@ -1,4 +1,4 @@
-"""Approvals and teams as users see them: at the prompt, from another terminal, and as JSON."""
+"""Approvals as users see them: at the prompt, from another terminal, and as JSON."""
 
 import json
 import uuid
@@ -6,24 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from countermand import Policy, Team
-from countermand.cli import main
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
-from tests.support.models.desks import ORDER_AGENT
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
-
-@pytest.fixture
-def asking(tmp_path: Path) -> str:
-    """The file of a team in which every charge requires an approval."""
-    path = tmp_path / "team.yaml"
-    team = Team(agents=(ORDER_AGENT,), policy=Policy(approvals={"authorize_payment": "always"}))
-    path.write_text(team.model_dump_json())
-    return str(path)
+ASKING = ("--graph", f"{Path(__file__).with_name('asking.py')}:desk", "--model", "stub")
 
 
 async def waiting(commands: Commands) -> list[ApprovalRequest]:
@@ -32,9 +22,9 @@ async def waiting(commands: Commands) -> list[ApprovalRequest]:
 
 
 async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_process_grants_it(
-    commands: Commands, embedded_world: WorldUnderTest, asking: str
+    commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
-    process = await commands.start("chat", "--team", asking, "--yes", "-m", ORDER, "--json")
+    process = await commands.start("chat", *ASKING, "--yes", "-m", ORDER, "--json")
     assert process.stdout is not None
     announced = await process.stdout.readline()
     await until(lambda: waiting(commands))
@@ -55,9 +45,9 @@ async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_p
 
 
 async def test_repeating_a_killed_command_finishes_its_order_and_places_no_second_one(
-    commands: Commands, embedded_world: WorldUnderTest, asking: str
+    commands: Commands, embedded_world: WorldUnderTest
 ) -> None:
-    command = ("chat", "--team", asking, "--session", f"killed-{uuid.uuid4().hex[:8]}", "--yes", "-m", ORDER)
+    command = ("chat", *ASKING, "--session", f"killed-{uuid.uuid4().hex[:8]}", "--yes", "-m", ORDER)
     killed = await commands.start(*command)
     await until(lambda: waiting(commands))
     killed.kill()
@@ -74,9 +64,9 @@ async def test_repeating_a_killed_command_finishes_its_order_and_places_no_secon
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("typed", "code"), [("y", 0), ("n", 3)])
 async def test_the_customer_sees_cost_and_undo_and_is_asked(
-    commands: Commands, embedded_world: WorldUnderTest, asking: str, typed: str, code: int
+    commands: Commands, embedded_world: WorldUnderTest, typed: str, code: int
 ) -> None:
-    async with commands.in_terminal("chat", "--team", asking, "--yes", "-m", ORDER) as terminal:
+    async with commands.in_terminal("chat", *ASKING, "--yes", "-m", ORDER) as terminal:
         await terminal.shows("It costs 185.00 USD")
         await terminal.shows("Undo: Void the authorization")
         await terminal.shows("Approve?")
@@ -100,22 +90,3 @@ async def test_json_contains_the_agent_of_each_step(commands: Commands, embedded
     assert ran.code == 0
     assert [*dict.fromkeys(agents)] == ["concierge", "billing", "infrastructure", "fulfilment"]
     assert kinds(await embedded_world.state()) == sorted(EFFECTS)
-
-
-def test_the_demos_agents_are_shown_with_their_graph(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run(["agents", "show", "--json"]) == 0
-
-    shown = json.loads(capsys.readouterr().out)
-    first = shown["agents"][0]
-    assert set(first) == {"name", "tools"}
-    assert (first["name"], "transfer_to_billing" in first["tools"]) == ("concierge", True)
-    assert "concierge -.-> billing" in shown["diagram"]
-
-
-@pytest.mark.parametrize("command", ["agents show", "chat -m hello"])
-def test_an_unknown_team_is_a_one_line_error(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.run([*command.split(), "--team", "nowhere.yaml"]) == 2
-
-    printed = capsys.readouterr().err
-    assert printed.startswith("error: --team: team nowhere.yaml: there is no such file")
-    assert printed.count("\n") == 1

@@ -140,11 +140,12 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
     commands = Commands(
         tmp_path / "state",
-        {"COUNTERMAND_APP": "tests.support.providers.custom_toolset:TOOLS", "PYTHONPATH": str(Path.cwd())},
+        {"COUNTERMAND_APP": "no_model:TOOLS", "PYTHONPATH": str(tmp_path)},
     )
-    (tmp_path / "team.yaml").write_text("agents: [{name: clerk, instructions: Spend., tools: [spend]}]")
+    app = "from countermand import Toolset\nTOOLS = Toolset(graph='order_desk.agents:desk')"
+    (tmp_path / "no_model.py").write_text(app)
 
-    ran = await commands.run("chat", "--team", "team.yaml", "-m", "hello")
+    ran = await commands.run("chat", "-m", "hello")
 
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (

@@ -44,7 +44,6 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "approvals", "grant", HOSTILE, "--by", "me", *more
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
         yield "audit", "show", HOSTILE, *more
-        yield "agents", "show", "--team", HOSTILE, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
     yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
     yield "replay", "record", HOSTILE
@@ -130,7 +129,7 @@ async def ran(commands: Commands, arguments: Words, screen: type[io.StringIO]) -
 
 @pytest.mark.usefixtures("embedded_world")
 async def test_a_session_keeps_the_model_and_the_graph_that_it_started_with(
-    commands: Commands, script: Callable[..., str], tmp_path: Path
+    commands: Commands, script: Callable[..., str]
 ) -> None:
     name = f"began-{uuid.uuid4().hex[:8]}"
     model = script(ScriptStep(say="first"), ScriptStep(say="second"), ScriptStep(say="third"))
@@ -141,9 +140,8 @@ async def test_a_session_keeps_the_model_and_the_graph_that_it_started_with(
     assert (first, joined, again) == ("first\n", "second\n", "third\n")
 
     other = await ran(commands, ("chat", "--session", name, "--model", "stub", "-m", "hello"), io.StringIO)
-    file = tmp_path / "team.yaml"
-    file.write_text("agents: [{name: clerk, instructions: Quote., tools: [quote_order]}]")
-    team = await commands.run("chat", "--session", name, "--team", str(file), "-m", "hello")
+    graph = f"{Path(__file__).with_name('asking.py')}:desk"
+    other_graph = await commands.run("chat", "--session", name, "--graph", graph, "-m", "hello")
 
     assert other.startswith(f"error: --model: session '{name}' started with model {model}: omit --model")
-    assert team.err.startswith(f"error: session '{name}' continues only with the graph order_desk.agents.desk")
+    assert other_graph.err.startswith(f"error: session '{name}' continues only with the graph order_desk.agents.desk")

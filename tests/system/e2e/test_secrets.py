@@ -22,7 +22,7 @@ from langchain.agents import create_agent
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
+from countermand import Countermand, Plan, PlannedStep, SagaRolledBack, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
 from countermand.cache.deltas import apply_delta
 from countermand.payloads.encryption import load_cipher
@@ -36,7 +36,7 @@ from countermand.testing.servers import until
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.histories.payloads import decode_payloads
 from tests.support.model_server import Provider, serve_provider
-from tests.support.models.desks import ORDER_AGENT
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
@@ -93,21 +93,18 @@ async def order_and_type_a_card_number_and_a_key(commands: Commands) -> None:
     assert "removed from your message" in ran.err
 
 
-def leaky_team(folder: Path, script: Callable[..., str]) -> tuple[str, ...]:
-    """The options for a team whose tools leak."""
-    leaky = ORDER_AGENT.model_copy(update={"tools": (*ORDER_AGENT.tools, "look_up_card", "check_card")})
-    team = folder / "leaky.yaml"
-    team.write_text(Team(agents=(leaky,)).model_dump_json())
+def leaky_model(script: Callable[..., str]) -> tuple[str, ...]:
+    """The options for a model that calls the tools which leak."""
     model = script(
         ScriptStep(calls=(ScriptCall(tool="look_up_card", args={"email": CUSTOMER}),)),
         ScriptStep(calls=(ScriptCall(tool="check_card", args={"reference": "{{look_up_card.reference}}"}),)),
         ScriptStep(say="That card does not work."),
     )
-    return "--team", str(team), "--model", model
+    return "--model", model
 
 
-async def tools_that_leak(commands: Commands, team: tuple[str, ...]) -> None:
-    ran = await converse(commands, *team, "-m", f"is the card of {CUSTOMER} good?")
+async def tools_that_leak(commands: Commands, options: tuple[str, ...]) -> None:
+    ran = await converse(commands, *options, "-m", f"is the card of {CUSTOMER} good?")
     assert "That card does not work." in ran.out, ran
 
 
@@ -198,10 +195,10 @@ def found_in(places: dict[str, bytes], *words: str) -> set[tuple[str, str]]:
 
 
 async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the_email_address(
-    seeded: Commands, servers: Running, provider: Provider, tmp_path: Path, script: Callable[..., str]
+    seeded: Commands, servers: Running, provider: Provider, script: Callable[..., str]
 ) -> None:
     await order_and_type_a_card_number_and_a_key(seeded)
-    await tools_that_leak(seeded, leaky_team(tmp_path, script))
+    await tools_that_leak(seeded, leaky_model(script))
     await a_provider_that_repeats_the_key(seeded, provider)
     endpoints = servers.endpoints
     with_key = await connect(endpoints, settings=Settings(state_folder=seeded.folder))
@@ -244,7 +241,7 @@ async def test_no_answer_to_a_customer_has_an_exception(
     account = {"role": "customer", "sha256": token_hash(token)}
     users.write_text(json.dumps({"eve": account}))
     messages = [{"id": "1", "role": "user", "content": f"is the card of {CUSTOMER} good?"}]
-    server = await seeded.start("web", "--port", "0", "--json", "--users", str(users), *leaky_team(tmp_path, script))
+    server = await seeded.start("web", "--port", "0", "--json", "--users", str(users), *leaky_model(script))
     assert server.stdout is not None
     try:
         url = json.loads(await server.stdout.readline())["url"]
@@ -280,7 +277,7 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
     calls: dict[str, Any] = {"open_account": {"card": PLANTED["argument"]}, "log_in": {"how": how}}
     steps = [ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for tool, args in calls.items()]
     model = ScriptedModel(steps=(*steps, ScriptStep(say="Sorry."), ScriptStep(say="Sorry.")))
-    team = Team(agents=(Agent(name=how, instructions="Help.", tools=tuple(calls), model=model),))
+    clerk = clerk_with(open_account, log_in, model=model, name=how)
     graph: Any = create_agent(model, [open_account, log_in])
     with suppress(SagaRolledBack):
         async with sagas.transaction():
@@ -291,13 +288,13 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
         await sagas.wrap(graph).ainvoke(GO)
     except (SagaRolledBack, RuntimeError) as error:
         told += error.__notes__
-    served_team = await asyncio.to_thread(sagas.serve, team.build(sagas), name=f"team-{how}")
-    for responder in (served_team, await asyncio.to_thread(sagas.serve, graph, name=how)):
+    served_clerk = await asyncio.to_thread(sagas.serve, clerk, name=f"clerk-{how}")
+    for responder in (served_clerk, await asyncio.to_thread(sagas.serve, graph, name=how)):
         turn = await sagas.chat(responder).asay("an account")
         told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
     plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
     told.append(await sagas.arun_plan(plan))
-    told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_team))
+    told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_clerk))
     return told
 
 

@@ -1,12 +1,12 @@
 """What follows from a tool's declaration: its guarantee, its undo's limits, and what ``check_tool`` holds it to."""
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 
 import pytest
 
 from countermand import Execution, FrozenModel, Guarantees, ProbeResult, StepContext, UndoResult, compensable
-from countermand.saga.model.tool_spec import ToolSpec, guarantee_of
+from countermand.saga.model.tool_spec import ToolSpec
 from countermand.tools import ProbeAnswer
 from tests.support.contract import Happened, Rule, check_tool
 
@@ -56,19 +56,6 @@ def test_an_undo_has_its_own_limits_or_those_of_its_call(execution: Execution) -
     tool = Hotel().tool(execution)
 
     assert (tool.undo_timeout, tool.undo_attempts) == (MINUTES, 8)
-
-
-def test_each_declaration_raises_the_guarantee() -> None:
-    keyed = Hotel().tool(Execution())
-    probed = replace(keyed, guarantees=Guarantees(), undoes_by_key=False)
-    tools = (
-        replace(probed, probe=None),
-        probed,
-        keyed,
-        replace(keyed, guarantees=Guarantees(idempotent=True, rejects_late_calls=True)),
-    )
-
-    assert [guarantee_of(tool).level for tool in tools] == ["manual", "checked", "checked", "fenced"]
 
 
 async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful() -> None:

@@ -49,7 +49,6 @@ from countermand.cli.commands.batch.report import (
 from countermand.cli.options.graphs import (
     GraphChoice,
     SelectedGraph,
-    TeamChoice,
     default_graph,
     graph_option,
     load_selected_graph,
@@ -164,7 +163,6 @@ async def run(
     again: Annotated[bool, Parameter(help="Run lines again that another batch has already executed.")] = False,
     strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
-    team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
@@ -174,7 +172,7 @@ async def run(
     """
     given_settings = options.as_settings()
     templates = each_line.as_templates()
-    selected = load_selected_graph(graph, team)
+    selected = load_selected_graph(graph)
     chosen = selected.choose_model(model)
 
     with _showing_progress(f"checking {file}"):
@@ -198,7 +196,7 @@ async def run(
         settings = BatchSettings(
             model=chosen,
             graph=selected.graph,
-            graph_option=graph_option(graph, team),
+            graph_option=graph_option(graph),
             principal=owner,
             options=options_of(selected.settings),
         ).model_copy(update=given_settings)
@@ -226,7 +224,6 @@ async def resume(
     /,
     *,
     options: RunOptions = RunOptions(),
-    team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
@@ -235,7 +232,7 @@ async def resume(
     Example: countermand batch resume orders-1a2b3c4d --retry-failed --concurrency 8
     """
     changes = options.as_settings()
-    selected = _named_graph(graph, team)
+    selected = _named_graph(graph)
     async with _client_for(selected) as client:
         settings = await _settings_of(client, batch, selected)
         watch = _BatchWatcher(client, batch, as_json=json_output, shows_answers=bool(options.limit))
@@ -244,9 +241,9 @@ async def resume(
             return await watch.serve_and_show(selected)
 
 
-def _named_graph(graph: str | None, team: str | None) -> SelectedGraph | None:
-    """The user's own graph or team, which this process has to serve. Workers serve the graph of a toolset."""
-    return load_selected_graph(graph, team) if graph or team or default_graph() else None
+def _named_graph(graph: str | None) -> SelectedGraph | None:
+    """The user's own graph, which this process has to serve. Workers serve the graph of a toolset."""
+    return load_selected_graph(graph) if graph or default_graph() else None
 
 
 def _client_for(selected: SelectedGraph | None) -> AbstractAsyncContextManager[Client]:
@@ -265,7 +262,7 @@ async def _settings_of(client: Client, batch: str, selected: SelectedGraph | Non
         and needed.task_queue
         and (needed.task_queue, needed.name) != (selected.task_queue, selected.graph.name)
     ):
-        raise CommandError(f"batch {batch} runs another graph: pass --graph or --team for {needed.name}", USAGE)
+        raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
     return start.settings
 
 
@@ -298,7 +295,6 @@ async def cancel(
     /,
     *,
     reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "cancelled by an operator",
-    team: TeamChoice = None,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
@@ -306,7 +302,7 @@ async def cancel(
 
     Example: countermand batch cancel orders-1a2b3c4d --graph app:agent
     """
-    selected = _named_graph(graph, team)
+    selected = _named_graph(graph)
     async with _client_for(selected) as client:
         needed = (await _settings_of(client, batch, selected)).graph
         sagas = await batches.cancel(client, batch, reason)
@@ -320,9 +316,7 @@ async def cancel(
 
 
 def _no_worker(what_waits: str, graph: ServedGraph) -> CommandError:
-    return CommandError(
-        f"no worker serves {graph.name}. {what_waits} when one does: repeat this with --graph or --team", OPEN
-    )
+    return CommandError(f"no worker serves {graph.name}. {what_waits} when one does: repeat this with --graph", OPEN)
 
 
 @batch_commands.command

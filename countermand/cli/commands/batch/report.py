@@ -438,9 +438,8 @@ def next_steps(now: BatchStatus, settings: BatchSettings) -> list[str]:
     if now.paused and now.states.keys() & FAILED:
         steps.append(f"To also retry the failed lines: {resume} --retry-failed")
     if now.paused and now.states.keys() & {TurnOutcome.COMMITTED, TurnOutcome.KEPT}:
-        # A team's tools are those of the settings' workers, so a revocation does not need its file.
-        graph = settings.graph_option if settings.graph_option.startswith("--graph") else ""
-        steps.append(f"To revoke the finished lines: countermand saga revoke --batch {now.id} {graph}".rstrip())
+        revoke = f"countermand saga revoke --batch {now.id} {settings.graph_option}"
+        steps.append(f"To revoke the finished lines: {revoke}".rstrip())
     if now.states.get(TurnOutcome.REVOKED):
         steps.append(f"To run the revoked lines again: {resume} --retry-revoked")
     return steps

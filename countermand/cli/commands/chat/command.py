@@ -20,7 +20,7 @@ from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
-from countermand.cli.options.graphs import Configurable, GraphChoice, SelectedGraph, TeamChoice, load_selected_graph
+from countermand.cli.options.graphs import Configurable, GraphChoice, SelectedGraph, load_selected_graph
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -53,7 +53,6 @@ def chat(
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
     model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a toolset.")] = None,
-    team: TeamChoice = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
 ) -> int:
@@ -62,7 +61,7 @@ def chat(
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
-    selected = load_selected_graph(graph, team).configured(configurable)
+    selected = load_selected_graph(graph).configured(configurable)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = selected.choose_model(model) if model or session is None else None
 
@@ -95,18 +94,16 @@ def chat(
                 terminal.attach(file)
             if message:
                 return terminal.say_all(message)
-            return terminal.converse(_options_to_repeat(graph, team, configurable))
+            return terminal.converse(_options_to_repeat(graph, configurable))
         finally:
             run_in(runner, stack.aclose())
 
 
-def _options_to_repeat(graph: str | None, team: str | None, configurable: tuple[str, ...]) -> str:
+def _options_to_repeat(graph: str | None, configurable: tuple[str, ...]) -> str:
     """Return the options that a later command needs in order to continue this session, each after a space."""
     options = ""
     if graph:
         options += f" --graph {graph}"
-    if team:
-        options += f" --team {team}"
     for assignment in configurable:
         options += f" --configurable {shlex.quote(assignment)}"
     return options
@@ -141,7 +138,7 @@ async def _connect(
         if began.graph.authority != graph.authority:
             raise CommandError(
                 f"session {session!r} continues only with the graph {began.graph.name} and its policy: use the "
-                "--graph, --team and --configurable that it began with, or choose another --session",
+                "--graph and --configurable that it began with, or choose another --session",
                 USAGE,
             )
         if model not in {None, began.model}:

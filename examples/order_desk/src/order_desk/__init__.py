@@ -1,1 +1,1 @@
-"""Countermand's demo: an order desk with its tools, teams, stub model and simulated providers."""
+"""Countermand's demo: an order desk with its tools, agents, stub model and simulated providers."""

@@ -95,7 +95,7 @@ async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str
         currency=quote.total.currency,
         token=card_token,
         reference=quote.quote_id,
-        # The provider refuses a second payment for the same quote and order, whatever the team's limits allow.
+        # The provider refuses a second payment for the same quote and order, whatever the policy's limits allow.
         order=call.saga_id,
     )
     account = client.account_of(call)

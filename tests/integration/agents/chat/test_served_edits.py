@@ -10,7 +10,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 
-from countermand import Agent, Countermand, IdempotencyError, Team, irreversible
+from countermand import Countermand, IdempotencyError, KeepOpenMiddleware, irreversible
 from countermand.agents import TurnResult
 from countermand.agents.chat.client import ChatClient, MessageNotEditable, PendingMessageEdit
 from countermand.agents.chat.served_graph import ServedGraph
@@ -18,6 +18,7 @@ from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing import until
 from tests.support.contexts import settled_context
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import Desk, Obedient
 
 
@@ -94,9 +95,9 @@ async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remain
 
 @pytest.mark.real_temporal
 async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, desk: Desk) -> None:
-    clerk = Agent(name="clerk", instructions="Book.", tools=("book",), model=Obedient(script=()))
-    team = Team(agents=(clerk,), keep_open=timedelta(hours=1))
-    chat = await chat_with(own, own.serve(team.build(own), name="team"), "book:flight", "book:Rome")
+    clerk = clerk_with(desk.book, model=Obedient(script=()), middleware=[KeepOpenMiddleware()])
+    agent = own.wrap(clerk, keep_open=timedelta(hours=1))
+    chat = await chat_with(own, own.serve(agent, name="open"), "book:flight", "book:Rome")
 
     assert (await edit(chat, 2, "book:Paris commit_transaction:")).ending == "committed"
 

@@ -17,7 +17,6 @@ from temporalio import workflow
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from countermand import (
-    Agent,
     Countermand,
     CountermandError,
     Execution,
@@ -30,7 +29,6 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     SagaState,
-    Team,
     ToolRefused,
     compensable,
     irreversible,
@@ -46,6 +44,7 @@ from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import until
 from countermand.tools import ToolDeclarationError
 from tests.support.deleted_histories import delete_history
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk
 from tests.support.sagas.locks import lose_locks
 
@@ -370,14 +369,14 @@ def test_no_call_is_made_without_the_database(sagas: Countermand, desk: Desk, ad
     assert desk.made == []
 
 
-async def test_plans_teams_batches_and_own_workflows_share_it(sagas: Countermand) -> None:
+async def test_plans_chats_batches_and_own_workflows_share_it(sagas: Countermand) -> None:
     model = ScriptedModel.calling("make_once", {"what": "hat"})
-    team = Team(agents=(Agent(name="clerk", instructions="Make.", tools=("make_once",), model=model),))
+    clerk = clerk_with(make_once, model=model)
     plan = Plan(steps=(PlannedStep(tool="make_once", args={"what": "hat"}),))
 
     async with Countermand(make_once, name="maker", settings=sagas.settings) as maker:
         assert [_repeats(await maker.arun_plan(plan)) for _ in range(2)] == [[False], [True]]
-        served = maker.serve(team.build(maker), name="team")
+        served = maker.serve(clerk, name="clerk")
         turn = maker.chat(served).say("A hat, please")
         assert _repeats(turn.saga) == [True]
         assert any(message.text.endswith(ALREADY_DONE) for message in turn.messages)

@@ -1,6 +1,6 @@
 # LangGraph's graphs and states are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Tools of real MCP servers, loaded by ``langchain.mcp``: run and undone in plans, teams and wrapped graphs."""
+"""Tools of real MCP servers, loaded by ``langchain.mcp``: run and undone in plans, chats and wrapped graphs."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator
@@ -99,7 +99,7 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv
     assert shop.paid == {}
 
 
-async def test_a_team_that_aborts_undoes_its_call(adapted: DemoEnv, shop: Shop, script: Callable[..., str]) -> None:
+async def test_a_chat_that_aborts_undoes_its_call(adapted: DemoEnv, shop: Shop, script: Callable[..., str]) -> None:
     clerk = one_agent("charge", of=tools_of(adapted.client))
     model = script(calls(("charge", {"amount": 7})), calls(("abort_transaction", {"reason": "no"})), BYE)
 

@@ -1,4 +1,4 @@
-"""A team's saga over several messages."""
+"""A served graph's saga over several messages."""
 
 from datetime import timedelta
 
@@ -8,8 +8,7 @@ from countermand.agents.chat.client import TurnTerminated
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from tests.support.contexts import settled_context
-from tests.support.models.desks import built
-from tests.support.models.travel import GRAPH, TOOLSET, TRAVEL
+from tests.support.models.travel import GRAPH, TOOLSET, travel_desk
 from tests.support.providers.slow_bank import BOOKS, Books
 from tests.support.sagas.env import SagaEnv
 
@@ -38,8 +37,7 @@ async def test_a_saga_of_several_messages_commits_and_can_be_revoked(saga_env: S
 
 
 async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv) -> None:
-    impatient = TRAVEL.model_copy(update={"keep_open": timedelta(seconds=0.2)})
-    talk = saga_env.chat(graph=built(impatient, TOOLSET))
+    talk = saga_env.chat(graph=travel_desk(keep_open=timedelta(seconds=0.2)))
     saga_id = (await talk.say("book_item:flight")).saga.id
     await saga_env.client.get_workflow_handle(saga_id).result()
 

@@ -11,13 +11,12 @@ from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.team.team import Team
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import decide_approval
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import BYE, KINDS, ORDER, TEXT, calls
-from tests.support.models.desks import ORDER_AGENT, built
+from tests.support.models.desks import order_desk
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.planned_orders import active_kinds
@@ -38,8 +37,7 @@ MAIL = "send_confirmation(quote_id=quote)\n"
 
 
 def desk(**approvals: str) -> ChatGraph:
-    scripted = ORDER_AGENT.model_copy(update={"tools": (*ORDER_AGENT.tools, "run_plan_script")})
-    return built(Team(agents=(scripted,), policy=Policy(approvals=approvals)))
+    return order_desk(Policy(approvals=approvals), "run_plan_script")
 
 
 ASKS = desk(send_confirmation="always")

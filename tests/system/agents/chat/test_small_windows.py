@@ -20,7 +20,7 @@ from countermand import SagaState, Toolset, read_only
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER
-from tests.support.models.own_team import chat_with
+from tests.support.models.own_model import chat_with
 
 TOOLS = ("quote_order", "reserve_stock", "revoke_transaction")
 

@@ -15,7 +15,7 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
 from order_desk.toolset import DEMO
-from tests.support.models.desks import ORDER_AGENT
+from tests.support.models.desks import ORDER_INSTRUCTIONS
 from tests.support.models.stub_customer import StubCustomer
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
@@ -312,6 +312,6 @@ def test_an_unavailable_provider_is_reported_in_one_line(
 
 @pytest.mark.parametrize("text", ["yes " * 5_000, "1" * 10_000, "a@" * 5_000, "x." * 5_000, "eu-" * 5_000, "\0\x07é中"])
 def test_any_message_gets_a_reply(text: str) -> None:
-    prompt = [SystemMessage(ORDER_AGENT.instructions), HumanMessage(text)]
+    prompt = [SystemMessage(ORDER_INSTRUCTIONS), HumanMessage(text)]
 
     assert resolve_model("stub", DEMO.models).invoke(prompt).text

@@ -13,12 +13,10 @@ from langchain_core.tools import ToolException
 from langgraph.graph import MessagesState
 
 from countermand import (
-    Agent,
     Countermand,
     Guarantees,
     Principal,
     SagaRolledBack,
-    Team,
     ToolRefused,
     compensable,
     read_only,
@@ -30,6 +28,7 @@ from countermand.saga.model.masking import SECRET
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
+from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, Desk, Scripted, asks, chain, says
 
 INTERNAL = "table customers is locked"
@@ -96,12 +95,12 @@ def test_a_graphs_stream_has_no_exception(sagas: Countermand, node: Any) -> None
     assert ("(reference: " in str(chunks), INTERNAL in str(chunks)) == (True, False)
 
 
-async def test_a_teams_model_does_not_read_an_exception(sagas: Countermand) -> None:
+async def test_a_chats_model_does_not_read_an_exception(sagas: Countermand) -> None:
     model = ScriptedModel(steps=(ScriptStep(calls=(ScriptCall(tool="crash_search"),)), ScriptStep(say="Sorry.")))
-    team = Team(agents=(Agent(name="clerk", instructions="Find.", tools=("crash_search",), model=model),))
+    clerk = clerk_with(crash_search, model=model)
 
     with Countermand(crash_search, name="search", settings=sagas.settings) as desk:
-        turn = desk.chat(desk.serve(team.build(desk), name="team")).say("a seat")
+        turn = desk.chat(desk.serve(clerk, name="clerk")).say("a seat")
 
     (told,) = [message for message in turn.messages if isinstance(message, ToolMessage)]
     assert (told.status, INTERNAL in told.text) == ("error", False)

@@ -6,18 +6,17 @@ from contextlib import asynccontextmanager
 
 from temporalio.client import Client
 
-from countermand import Agent, CountermandPlugin, Team, Toolset
+from countermand import CountermandPlugin, Toolset
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset_extensions import ChatModel
 from order_desk.toolset import DEMO
-from tests.support.models.desks import built
+from tests.support.models.desks import one_agent
 from tests.support.sagas.env import SagaEnv, Talk
 
 
 @asynccontextmanager
 async def chat_with(server: Client, model: ChatModel, *tools: str, toolset: Toolset = DEMO) -> AsyncGenerator[Talk]:
-    team = Team(agents=(Agent(name="desk", instructions="Take orders.", tools=tools, model=model),))
     plugin = CountermandPlugin(toolset)
     env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
     async with build_worker(env.client, task_queue=env.task_queue):
-        yield env.chat(graph=built(team, toolset))
+        yield env.chat(graph=one_agent(*tools, of=toolset, name="desk", instructions="Take orders.", model=model))
