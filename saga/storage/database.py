@@ -26,10 +26,11 @@ _WRITE = "countermand_write"
 
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
 
-_STALLED_AFTER = "30s"
+_STALLED_AFTER = "20s"
 """How long PostgreSQL waits for a writer's next statement before it rolls the transaction back.
 
-Without this limit, a worker that is suspended or cut off keeps its locks until its TCP connection times out.
+Without this limit, a worker that is suspended or cut off keeps its locks until its TCP connection times out. It is
+shorter than the time for which the next writer waits for a response.
 """
 
 
@@ -69,18 +70,23 @@ def _url_of(where: str | Path) -> URL:
 
 
 def _create_engine(url: URL) -> Engine:
-    is_sqlite = url.get_backend_name() == "sqlite"
+    if url.get_backend_name() == "postgresql":
+        from countermand.saga.storage.postgresql import create_postgresql_engine  # noqa: PLC0415 - needs an extra
+
+        return create_postgresql_engine(url)
+    if url.get_backend_name() != "sqlite":
+        raise AuditError(f"{_shown(url)} is neither SQLite nor PostgreSQL: use a file path or postgresql://…")
+
     # Hide parameters: an error that quotes those of a statement would carry a salt into the workflow's history.
-    engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30} if is_sqlite else {})
-    if is_sqlite:
-        event.listen(engine, "connect", _configure_sqlite)
-        event.listen(engine, "begin", _begin_sqlite)
+    engine = create_engine(url, hide_parameters=True, connect_args={"timeout": 30})
+    event.listen(engine, "connect", _configure_sqlite)
+    event.listen(engine, "begin", _begin_sqlite)
     return engine
 
 
 def _open_tables(engine: Engine, schema: VersionedSchema, *, create: bool) -> None:
     if create:
-        with _write_transaction(engine, exclusive=True) as connection:
+        with engine.connect() as connection, _write_transaction(connection, exclusive=True):
             schema.prepare(connection)
     else:
         with engine.connect() as connection:
@@ -97,24 +103,36 @@ def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
         AuditError: The database is unavailable.
     """
     try:
-        with _write_transaction(engine, exclusive=exclusive) as connection:
+        with _connect(engine) as connection, _write_transaction(connection, exclusive=exclusive):
             yield connection
     except DBAPIError as error:
         if not isinstance(error, OperationalError) and not error.connection_invalidated:
             raise
-        raise AuditError(f"the database {_shown(engine.url)} is unavailable: {_first_line(error)}") from error
+        raise _unavailable(engine, error) from error
+
+
+def _connect(engine: Engine) -> Connection:
+    """Take a connection from the pool. Raises ``AuditError`` if none is free, or none responds."""
+    try:
+        return engine.connect()
+    except SQLAlchemyError as error:
+        raise _unavailable(engine, error) from error
+
+
+def _unavailable(engine: Engine, error: SQLAlchemyError) -> AuditError:
+    return AuditError(f"the database {_shown(engine.url)} is unavailable: {_first_line(error)}")
 
 
 @contextmanager
-def _write_transaction(engine: Engine, *, exclusive: bool) -> Generator[Connection]:
-    with engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
-        if engine.dialect.name == "postgresql":
+def _write_transaction(connection: Connection, *, exclusive: bool) -> Generator[None]:
+    with connection.execution_options(**{_WRITE: True}).begin():
+        if connection.dialect.name == "postgresql":
             is_local = true()
             begin = select(func.set_config("idle_in_transaction_session_timeout", _STALLED_AFTER, is_local))
             if exclusive:
                 begin = begin.add_columns(func.pg_advisory_xact_lock(_WRITERS_LOCK))
             connection.execute(begin)
-        yield connection
+        yield
 
 
 @contextmanager
@@ -126,7 +144,7 @@ def reading(engine: Engine) -> Generator[Connection]:
     """
     snapshot = {"isolation_level": "REPEATABLE READ"} if engine.dialect.name == "postgresql" else {}
     try:
-        with engine.connect().execution_options(**snapshot) as connection:
+        with _connect(engine).execution_options(**snapshot) as connection:
             yield connection
     except DBAPIError as error:
         raise AuditError(f"the database {_shown(engine.url)} cannot be read: {_first_line(error)}") from error
