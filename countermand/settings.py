@@ -36,6 +36,7 @@ BEHAVIOUR_SETTINGS = frozenset(
         "recovery_seconds",
         "heal_hours",
         "admission_seconds",
+        "outage_seconds",
         "provider_rates",
         "model",
         "model_prices",
@@ -320,7 +321,12 @@ class Settings(BaseSettings):
     admission_seconds: float = Field(
         default=600,
         gt=0,
-        description="How long a run waits, before its first effect, while its process is overloaded.",
+        description="How long a new run waits while its process is overloaded, and a request while it is throttled.",
+    )
+    outage_seconds: float = Field(
+        default=120,
+        gt=0,
+        description="How long a run waits for Temporal to return, before it raises `TemporalUnreachable`.",
     )
     drain_seconds: float = Field(
         default=20,

@@ -42,6 +42,7 @@ from countermand.agents.langgraph.transaction.commit import finish
 from countermand.agents.langgraph.transaction.transaction import ServedRunState, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
+from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
 from countermand.saga.pipeline.http_and_network_errors import causes
 
@@ -150,6 +151,10 @@ class WrappedGraphRun:
 
     async def begin(self, caller: WaitingCaller) -> None:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
+        with unreachable_means("The graph was not run: try again"):
+            await self._find_saga(caller)
+
+    async def _find_saga(self, caller: WaitingCaller) -> None:
         transaction = self.transaction
         resolver = self._resolver
         if transaction.served and self.tracker.completion.continues:

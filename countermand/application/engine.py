@@ -25,7 +25,6 @@ from weakref import WeakSet
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.runtime import Runtime
-from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 from typing_extensions import override
 
@@ -35,11 +34,13 @@ from countermand.agents.langgraph.transaction.tool_activities import Application
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.runtime.worker_versioning import deployment_of, stand_by
 from countermand.saga.execution.undo_verification import read_environment
-from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, quoted
+from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ids import REVOKE
+from countermand.saga.model.ids import CLIENT_OVERDUE, REVOKE
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
+from countermand.saga.recovery.namespace import missing_search_attributes
 from countermand.settings import Queues, Settings, rates_in
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import ForkedAfterConnect, runtime_with_metrics
@@ -119,6 +120,7 @@ class ApplicationEngine(TransactionEngine):
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
+        self.outage_timeout = timedelta(seconds=settings.outage_seconds)
         self.options = SagaOptions(recovery_timeout=settings.recovery_timeout)
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.is_development = settings.embedded
@@ -254,10 +256,12 @@ class ApplicationEngine(TransactionEngine):
         """Wait for the application's rollbacks. Short scripts would cut off those of a dead process each time."""
         running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
         kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
-        query = f"{running} AND {kinds} AND SagaState = 'compensating'"
+        query = f"{running} AND {kinds} AND SagaState IN ('open', 'compensating')"
         async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
+            is_rolling_back = saga.typed_search_attributes.get(SAGA_STATE) == SagaState.COMPENSATING
+            is_about_to = CLIENT_OVERDUE in saga.raw_info.memo.fields
             # An ``UndoSaga`` may also be the revocation of a committed saga, which no dead process has left behind.
-            if not saga.id.startswith(REVOKE):
+            if (is_rolling_back or is_about_to) and not saga.id.startswith(REVOKE):
                 await client.get_workflow_handle(saga.id).result()
 
     async def _serve(self) -> None:
@@ -388,11 +392,7 @@ async def _stop(worker: Worker, working: asyncio.Task[None]) -> None:
 
 async def _check_namespace(client: Client) -> None:
     """Raise if the namespace lacks the sagas' search attributes: a workflow that sets an unknown one would hang."""
-    try:
-        await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
-    except RPCError as error:
-        if error.status is not RPCStatusCode.INVALID_ARGUMENT:
-            raise
+    if await missing_search_attributes(client):
         raise CountermandError(
             f"the namespace {client.namespace!r} is not prepared for sagas: run 'countermand admin setup' once"
-        ) from error
+        )

@@ -18,6 +18,7 @@ from temporalio.service import RPCError, RPCStatusCode, TLSConfig
 from countermand.payloads.converter import data_converter, storage_in
 from countermand.payloads.encryption import KEY_VARIABLE, EncryptionError, load_cipher
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret
+from countermand.runtime.request_retries import RequestRetryPlugin
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
@@ -66,6 +67,9 @@ async def connect(
 
     plugins: list[Plugin] = [plugin] if plugin else []
     plugins += tracing_plugins()
+    # A process that runs sagas waits for Temporal to return. A command or a page reports the outage instead.
+    outage_for = settings.outage_seconds if plugin else 0
+    plugins.append(RequestRetryPlugin(throttled_for=settings.admission_seconds, outage_for=outage_for))
     if tools is not None:
         plugins.append(_reader_plugin(tools, settings))
 
@@ -141,8 +145,8 @@ async def _connect(
                 api_key=profile.get("api_key"),
                 rpc_metadata=profile.get("rpc_metadata", {}),
             )
-            # Connecting succeeds even if the namespace does not exist.
-            await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
+        # Connecting succeeds even if the namespace does not exist. This request may have to wait for a rate limit.
+        await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace=namespace))
     except RPCError as error:
         if error.status == RPCStatusCode.NOT_FOUND:
             raise TemporalUnreachable(

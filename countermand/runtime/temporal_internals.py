@@ -5,9 +5,15 @@ release has done so. Each definition below says why no public API serves.
 """
 
 import dataclasses
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import Any
 
 from temporalio.common import VersioningBehavior
+from temporalio.service import ServiceClient
 from temporalio.worker import Worker, WorkflowInstanceDetails
+from typing_extensions import override
 
 METADATA_QUERY = "__temporal_workflow_metadata"
 """A query that the SDK answers for every workflow.
@@ -54,3 +60,42 @@ def with_versioning_behavior(details: WorkflowInstanceDetails, behavior: Version
     """
     definition = dataclasses.replace(details.defn, versioning_behavior=behavior)
     return dataclasses.replace(details, defn=definition)
+
+
+class InterceptedServiceClient(ServiceClient):
+    """Passes every request of a client through a function. A worker's polls and responses bypass it.
+
+    A plugin may return its own ``ServiceClient``, but the abstract method that sends a request is private. The public
+    interceptors see neither ``result()`` nor the pages of a list, and come before a request gets its id.
+
+    Args:
+        inner: The SDK's own connection.
+        intercept: Gets a function that sends the request, and the request's timeout. Returns the response.
+    """
+
+    def __init__(
+        self,
+        inner: ServiceClient,
+        intercept: Callable[[Callable[[], Awaitable[Any]], timedelta | None], Awaitable[Any]],
+    ) -> None:
+        super().__init__(inner.config)
+        self._inner = inner
+        self._intercept = intercept
+
+    @override
+    async def _rpc_call(self, *request: Any, timeout: timedelta | None, **options: Any) -> Any:
+        send = partial(self._inner._rpc_call, *request, timeout=timeout, **options)  # noqa: SLF001
+        return await self._intercept(send, timeout)
+
+    @property
+    @override
+    def worker_service_client(self) -> Any:
+        return self._inner.worker_service_client
+
+    @override
+    def update_rpc_metadata(self, metadata: Mapping[str, str | bytes]) -> None:
+        self._inner.update_rpc_metadata(metadata)
+
+    @override
+    def update_api_key(self, api_key: str | None) -> None:
+        self._inner.update_api_key(api_key)

@@ -13,7 +13,7 @@ from temporalio.client import Client
 from countermand.saga.client.admission import AdmissionController, QueueMetrics
 from countermand.saga.client.lock_queues import LocalLockQueues
 from countermand.saga.client.run_throttle import CpuLoadMonitor, RunThrottle
-from countermand.saga.model.default_timeouts import ADMISSION_TIMEOUT
+from countermand.saga.model.default_timeouts import ADMISSION_TIMEOUT, OUTAGE_TIMEOUT
 from countermand.saga.model.types import SagaOptions
 
 T = TypeVar("T")
@@ -29,6 +29,7 @@ class ClientEngine(ABC):
         lock_queues: Line up this process's calls that need the same lock.
         before_exit: What has to be finished before the workers stop, by the saga or task that it is for.
         options: The options with which sagas start.
+        outage_timeout: How long a request waits for a saga that does not answer.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, task_queue: str) -> None:
@@ -39,6 +40,7 @@ class ClientEngine(ABC):
         self.lock_queues = LocalLockQueues(self.admission)
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self.options = SagaOptions()
+        self.outage_timeout = OUTAGE_TIMEOUT
 
     @abstractmethod
     async def client(self) -> Client:

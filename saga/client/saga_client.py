@@ -22,7 +22,7 @@ from typing import Protocol, TypeVar
 
 from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import ApplicationError, TemporalError, WorkflowAlreadyStartedError
-from temporalio.service import RPCError
+from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.client.admission import AdmissionPermit
 from countermand.saga.client.engine import ClientEngine
@@ -67,9 +67,6 @@ T = TypeVar("T")
 
 _CHECK_EVERY = 10.0
 """Seconds between checks that a saga still answers, while a request waits."""
-
-_SILENT_CHECKS = 2
-"""After how many failed checks in a row a request is given up."""
 
 _SUSPECT_AFTER = 2.0
 """Seconds after which an earlier saga that does not answer may be on a task queue that has no worker any more."""
@@ -443,7 +440,6 @@ class SagaClient:
                 start,
                 task_queue=self._engine.task_queue,
                 admit=self._with_permit,
-                is_congested=lambda: self._engine.admission.is_congested,
             )
         # A query may have created the handle before the saga's policy and principal were known.
         self._workflow.start = start
@@ -456,11 +452,11 @@ class SagaClient:
         """
         # A saga that we have not started may be another application's, whose workers are not running.
         may_be_foreign = not self.started
-        failed_checks = 0
+        last_answer = time.monotonic()
         while not await _is_done_within(request, _SUSPECT_AFTER if may_be_foreign else _CHECK_EVERY):
             if self._engine.admission.is_congested:
                 # Temporal is known to be up, and a query would only add to its load.
-                failed_checks = 0
+                last_answer = time.monotonic()
                 continue
             if may_be_foreign:
                 # A saga never changes its application, so one check is enough.
@@ -469,10 +465,11 @@ class SagaClient:
                 continue
             try:
                 await workflow.status()
-                failed_checks = 0
-            except (RPCError, WorkflowQueryFailedError):
-                failed_checks += 1
-                if failed_checks == _SILENT_CHECKS:
+                last_answer = time.monotonic()
+            except (RPCError, WorkflowQueryFailedError) as error:
+                is_throttled = isinstance(error, RPCError) and error.status is RPCStatusCode.RESOURCE_EXHAUSTED
+                is_overdue = time.monotonic() - last_answer > self._engine.outage_timeout.total_seconds()
+                if is_overdue and not is_throttled and not request.done():
                     raise
 
     async def _check_application(self, workflow: SagaWorkflowHandle) -> None:

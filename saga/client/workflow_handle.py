@@ -9,7 +9,7 @@ workflow's result instead.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, Final, TypeVar
@@ -24,7 +24,6 @@ from temporalio.client import (
 )
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
-from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import if_found, initial_state
 from countermand.saga.model.reports import SagaReport
@@ -50,14 +49,6 @@ _QUERY_TIMEOUT = timedelta(seconds=10)
 _CALL = "countermand.call"
 _ACCEPTED: Final = WorkflowUpdateStage.ACCEPTED
 
-_TOO_SLOW = {
-    RPCStatusCode.CANCELLED,
-    RPCStatusCode.DEADLINE_EXCEEDED,
-    RPCStatusCode.RESOURCE_EXHAUSTED,
-    RPCStatusCode.UNAVAILABLE,
-}
-"""The errors with which an overloaded server fails a request."""
-
 
 class SagaWorkflowHandle:
     """A handle to a transaction. ``begin`` or the first call starts it; an id is never used for a second one.
@@ -68,7 +59,6 @@ class SagaWorkflowHandle:
         start: How it runs.
         task_queue: The queue of the workers that serve its tools.
         admit: Surrounds each update until the saga has accepted it, and may make it wait.
-        is_congested: Says whether Temporal is known to be up, but slow. An update that fails is then sent again.
     """
 
     def __init__(
@@ -79,7 +69,6 @@ class SagaWorkflowHandle:
         *,
         task_queue: str,
         admit: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
-        is_congested: Callable[[], bool] = lambda: False,
     ) -> None:
         self.id = saga_id
         self.start = start
@@ -92,8 +81,9 @@ class SagaWorkflowHandle:
         # graph. That saga is running already.
         self._started = bool(start.client)
         self._admit = admit
-        self._is_congested = is_congested
         self._accepted_calls = 0
+        self._between_calls = asyncio.Event()
+        self._between_calls.set()
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
@@ -126,10 +116,6 @@ class SagaWorkflowHandle:
     async def end(self, request: EndRequest) -> TransactionResult:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
         request = self._from_this_client(request)
-        return await self._despite_congestion(lambda: self._end(request))
-
-    async def _end(self, request: EndRequest) -> TransactionResult:
-        """Send the end once, and return how the saga has ended."""
         async with self._admit():
             accepting = self.handle.start_update(
                 "countermand.end", request, wait_for_stage=_ACCEPTED, result_type=TransactionResult
@@ -155,9 +141,10 @@ class SagaWorkflowHandle:
         return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:
-        """Renew the lease, unless a call is under way: the lease does not run during a call, and restarts after it."""
-        if not self._accepted_calls:
-            await if_found(self.handle.signal(ApplicationSaga.renew))
+        """Renew the lease once no call is under way. The lease does not run during a call."""
+        # The renewal is not dropped, because an outage may have delayed the reply of a call that has long ended.
+        await self._between_calls.wait()
+        await if_found(self.handle.signal(ApplicationSaga.renew))
 
     def _from_this_client(self, request: RequestT) -> RequestT:
         return request.model_copy(update={"client": self.start.client, "holder": self.start.holder})
@@ -168,12 +155,14 @@ class SagaWorkflowHandle:
             accepted = await self._start_update(request)
         self._started = True
 
-        # The saga stops its lease's clock during a call, which makes ``renew`` unnecessary.
         self._accepted_calls += 1
+        self._between_calls.clear()
         try:
             return await accepted.result()
         finally:
             self._accepted_calls -= 1
+            if not self._accepted_calls:
+                self._between_calls.set()
 
     async def _start_update(self, request: CallRequest) -> WorkflowUpdateHandle[SagaReply]:
         """Send an update, and wait until the saga has accepted it. The first one starts the saga, in one request."""
@@ -207,20 +196,8 @@ class SagaWorkflowHandle:
 
     async def _reply(self, request: CallRequest) -> SagaReply:
         """Return the saga's reply to an update. If the saga has closed, the reply says how it has ended."""
-        reply = await self._despite_congestion(lambda: if_found(self._send(request)))
+        reply = await if_found(self._send(request))
         self._started = True
         if reply is None:
             return SagaReply(error=HAS_ENDED, ended=await self.handle.result())
         return reply
-
-    async def _despite_congestion(self, send: Callable[[], Awaitable[T]]) -> T:
-        """Repeat an update for as long as only load explains its errors. The saga carries it out once."""
-        while True:
-            try:
-                return await send()
-            except (RPCError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                failure = error if isinstance(error, RPCError) else error.__cause__
-                may_be_load = isinstance(failure, RPCError) and failure.status in _TOO_SLOW
-                # An outage has the same errors, and must reach the caller.
-                if not may_be_load or not self._is_congested():
-                    raise

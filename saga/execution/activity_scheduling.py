@@ -45,6 +45,7 @@ from countermand.saga.model.default_timeouts import (
     PROBE_ATTEMPTS,
     SLOW_HEARTBEAT_TIMEOUT,
     backoff,
+    grace_period,
 )
 from countermand.saga.model.errors import FaultKind, ToolRefused
 from countermand.saga.model.exception_formatting import NOT_AVAILABLE, as_one_line, for_developer
@@ -127,15 +128,17 @@ def _is_abandoned(step: SagaStep) -> bool:
 
 
 async def _send_again_if_lost(step: SagaStep, unanswered: ActivityError, timeouts: _AttemptTimeouts) -> StepOutput:
-    """Make a call that is not safe to repeat, if its process confirms that it has never received the call.
+    """Ask a call's process what has become of an activity that is not safe to repeat.
 
-    Under load, Temporal may record that a worker has taken a task, and then fail to deliver it.
+    Under load, Temporal may record that a worker has taken a task, and then fail to deliver it. The process then makes
+    the call now. In an outage of Temporal, the activity's outcome may get lost. The process then reports it again.
 
     Raises:
-        ActivityError: The call's own error if it was made now. Otherwise ``unanswered``, the first activity's error.
+        ActivityError: The call's own error, if that is known. Otherwise ``unanswered``, the first activity's error.
     """
+    pickup = max(_CALLER_PICKUP_TIMEOUT, grace_period(step.client_options.lease))
     try:
-        return await _run_forward(step, replace(timeouts, pickup=_CALLER_PICKUP_TIMEOUT), if_lost=True)
+        return await _run_forward(step, replace(timeouts, pickup=pickup), if_lost=True)
     except ActivityError as error:
         # A process that does not take this activity is gone, so the call's probe and undo need not wait for it.
         step.client.record_liveness(is_unreachable=was_not_taken(error))

@@ -1,8 +1,8 @@
 """Requests to Temporal: for a workflow that may not exist or is busy, for many at a time, and by search attributes."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from temporalio import workflow
@@ -10,10 +10,11 @@ from temporalio.api.enums.v1 import TaskQueueType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.api.taskqueue.v1 import TaskQueue
 from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest
-from temporalio.client import Client, WithStartWorkflowOperation
+from temporalio.client import Client, RPCTimeoutOrCancelledError, WithStartWorkflowOperation
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
@@ -46,6 +47,23 @@ async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
         return None
+
+
+@contextmanager
+def unreachable_means(consequence: str) -> Generator[None]:
+    """Raise ``TemporalUnreachable`` for a request of the body that has failed despite its retries.
+
+    ``consequence`` tells the caller what has taken effect, and what to do.
+    """
+    try:
+        yield
+    except RPCError as error:
+        raise TemporalUnreachable(f"a request to Temporal has failed ({error.message}). {consequence}") from error
+    except RPCTimeoutOrCancelledError as error:
+        # The SDK also wraps the cancellation of an update in this error.
+        if isinstance(error.__cause__, asyncio.CancelledError):
+            raise error.__cause__ from None
+        raise TemporalUnreachable(f"a request to Temporal has timed out. {consequence}") from error
 
 
 async def update_shared(

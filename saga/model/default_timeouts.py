@@ -42,6 +42,12 @@ SLOW_HEARTBEAT_TIMEOUT = timedelta(seconds=30)
 ADMISSION_TIMEOUT = timedelta(minutes=10)
 """How long a run waits by default until its process lets its saga begin."""
 
+OUTAGE_TIMEOUT = timedelta(minutes=2)
+"""How long a run waits by default for a saga that does not answer."""
+
+_RECONNECTS_WITHIN = timedelta(seconds=15)
+"""How long a process may take to notice that Temporal is back. The SDK pauses for up to 12 seconds between polls."""
+
 LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""
 
@@ -53,6 +59,11 @@ def backoff(retries: int, recovery_timeout: timedelta) -> timedelta:
     """The pause after this many retries. It doubles up to 5 seconds, or up to a twentieth of a longer recovery."""
     longest = max(LONGEST_RETRY_PAUSE, recovery_timeout / 20)
     return min(FIRST_RETRY_PAUSE * 2 ** min(retries, 20), longest)
+
+
+def grace_period(lease: timedelta) -> timedelta:
+    """How long a saga that finds its client silent still waits for it, in case Temporal has only just returned."""
+    return min(lease / 2, _RECONNECTS_WITHIN)
 
 
 def timeout_past_pivot(recovery_timeout: timedelta) -> timedelta:

@@ -55,6 +55,9 @@ RUN = "run-"
 HELD = "countermand.held"
 """The memo of a turn that waits for another release: what the workers' code lacks."""
 
+CLIENT_OVERDUE = "countermand.client_overdue"
+"""The memo of a saga whose lease is in its grace period."""
+
 BATCH_QUEUE = "-batch"
 """Ends the name of the task queue on which an application runs its batches."""
 

@@ -1,28 +1,62 @@
 """What a Temporal namespace needs for sagas: search attributes, and sufficient retention."""
 
+from collections.abc import Sequence
 from datetime import timedelta
 
 from temporalio.api.enums.v1 import IndexedValueType
-from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, ListSearchAttributesRequest
+from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.model.errors import CountermandError
 
 RETENTION_AT_LEAST = timedelta(days=7)
 """The history is the ledger that recovery reads: retention bounds how late a terminated saga can be recovered."""
 
 
+async def missing_search_attributes(client: Client) -> list[str]:
+    """The names of the search attributes that the namespace lacks.
+
+    This tries them in queries, because a managed Temporal denies the operator API that would list them.
+    """
+    names = [key.name for key in SEARCH_ATTRIBUTES]
+    if await _can_search_by(client, names):
+        return []
+    return [name for name in names if not await _can_search_by(client, [name])]
+
+
+async def _can_search_by(client: Client, names: Sequence[str]) -> bool:
+    try:
+        # Only an attribute of the type Keyword can be searched by a prefix.
+        await client.count_workflows(" AND ".join(f"{name} STARTS_WITH 'none'" for name in names))
+    except RPCError as error:
+        if error.status is not RPCStatusCode.INVALID_ARGUMENT:
+            raise
+        return False
+    return True
+
+
 async def register_search_attributes(client: Client) -> bool:
-    """Register the search attributes that are missing; returns whether any was missing."""
-    namespace = client.namespace
-    known = await client.operator_service.list_search_attributes(ListSearchAttributesRequest(namespace=namespace))
-    keyword = IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD
-    missing = {key.name: keyword for key in SEARCH_ATTRIBUTES if key.name not in known.custom_attributes}
-    if missing:
-        request = AddSearchAttributesRequest(namespace=namespace, search_attributes=missing)
+    """Register the search attributes that are missing, and return whether any was.
+
+    Raises:
+        CountermandError: Some are missing, and this client may not register them.
+    """
+    missing = await missing_search_attributes(client)
+    if not missing:
+        return False
+    keywords = dict.fromkeys(missing, IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD)
+    request = AddSearchAttributesRequest(namespace=client.namespace, search_attributes=keywords)
+    try:
         await client.operator_service.add_search_attributes(request)
-    return bool(missing)
+    except RPCError as error:
+        raise CountermandError(
+            f"Temporal did not register the search attributes of {client.namespace!r} ({error.message}): create "
+            f"{', '.join(missing)} with the type Keyword, as in Temporal Cloud's console, and run this again"
+        ) from error
+    return True
 
 
 async def retention(client: Client) -> timedelta:

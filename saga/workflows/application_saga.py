@@ -17,7 +17,6 @@ calls again.
 
 import asyncio
 from contextlib import suppress
-from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError
@@ -31,7 +30,7 @@ from countermand.saga.model.reports import LASTING, CauseKind, PendingStep, Roll
 from countermand.saga.model.tool_descriptor import AnyObject
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, JsonObject
-from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
+from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.policy.calls import AdmittedCall, CallOrigin, ValidatedCall
 from countermand.saga.policy.guard import PolicyGuard
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
@@ -310,14 +309,8 @@ class ApplicationSaga:
 
     async def _wait_for_end(self) -> None:
         """Wait until the saga takes no more calls, or until its lease has run out."""
-        while not self._is_over():
-            duration = self._lease.duration
-            left = self._lease.time_left
-            if left <= timedelta():
-                self._expire()
-                return
-            # A renewal only moves the end, which the next round finds. A new duration may be shorter than ``left``.
-            await wait_until(lambda was=duration: self._is_over() or self._lease.duration != was, within=left)
+        if await self._lease.runs_out_before(self._is_over):
+            self._expire()
 
     def _expire(self) -> None:
         """Record that the lease has run out. A saga that has waited for its user's message gets a cause of its own."""

@@ -3,15 +3,26 @@
 Say the lease is 30 s. A client renews it every 10 s, and with each call. If its process dies, the saga is rolled
 back 30 s after the last renewal. A run that waits for a person pauses the saga instead, and names a longer time.
 
+No client can renew while Temporal is down. So the lease's last 15 s, its grace period, begin only when the saga sees
+that a renewal is missing::
+
+     0 s    the client renews, and Temporal goes down
+    50 s    Temporal returns; the saga sees that its client is overdue, and waits until 65 s
+    53 s    the client's renewal arrives, and the run continues
+
 One client holds the lease at a time: the one that has started the saga, or has resumed it last. The saga rejects calls
 from any other client, so two runs never mix their calls.
 """
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from datetime import timedelta
 
 from temporalio import workflow
+
+from countermand.saga.model.default_timeouts import grace_period
+from countermand.saga.model.ids import CLIENT_OVERDUE
+from countermand.saga.model.workflow_helpers import wait_until
 
 TAKEOVER_AFTER = 0.5
 """The share of a lease after which a silent client has missed a renewal, and others no longer wait for it."""
@@ -48,12 +59,36 @@ class ClientLease:
             return False
         return self.is_serving or workflow.now() < self._renewed + TAKEOVER_AFTER * self._usual_duration
 
+    async def runs_out_before(self, is_over: Callable[[], bool]) -> bool:
+        """Wait until the lease has run out, and return True; or until the saga ``is_over``, and return False."""
+        while not is_over():
+            if self._time_left > timedelta():
+                # A renewal only moves the end, which the next round finds. A new duration may bring it nearer.
+                await wait_until(lambda was=self.duration: is_over() or self.duration != was, within=self._time_left)
+            elif self.is_paused or not await self._returns_in_grace_period(is_over):
+                return True
+        return False
+
     @property
-    def time_left(self) -> timedelta:
-        """How long until the client counts as gone. No time passes while the client waits for a reply."""
+    def _time_left(self) -> timedelta:
+        """How long until a pause ends, or the grace period begins. No time passes while a call is being served."""
+        allowed = self.duration if self.is_paused else self.duration - grace_period(self.duration)
         if self.is_serving:
-            return self.duration
-        return self._renewed + self.duration - workflow.now()
+            return allowed
+        return self._renewed + allowed - workflow.now()
+
+    async def _returns_in_grace_period(self, is_over: Callable[[], bool]) -> bool:
+        def has_returned() -> bool:
+            return is_over() or self._time_left > timedelta()
+
+        # A short script that is about to exit finds the saga by this memo, and stays for its rollback.
+        workflow.upsert_memo({CLIENT_OVERDUE: True})
+        await wait_until(has_returned, within=grace_period(self.duration), summary="the client is overdue")
+        # If no worker was running, the renewal and the timer arrive together.
+        if not has_returned():
+            return False
+        workflow.upsert_memo({CLIENT_OVERDUE: None})
+        return True
 
     @contextmanager
     def serving(self) -> Generator[None]:

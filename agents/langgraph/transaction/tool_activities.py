@@ -80,6 +80,7 @@ class AttemptDispatcher:
         self._sent = time.monotonic()
         # The saga numbers the activities of one call from 0, as ``StepInput.sending``. This is the newest one accepted.
         self._newest_sending = -1
+        self._finished: dict[int, asyncio.Task[object]] = {}
         self.backup_result: LateResult | None = None
 
     @property
@@ -114,6 +115,14 @@ class AttemptDispatcher:
             return False
         self._newest_sending = step.sending
         return True
+
+    def keep_outcome(self, step: StepInput, finished: asyncio.Task[object]) -> None:
+        """Keep the result or the error of an activity that was not cancelled, in case Temporal does not receive it."""
+        self._finished[step.sending] = finished
+
+    def lost_outcome(self, step: StepInput) -> asyncio.Task[object] | None:
+        """The outcome that an activity with ``if_lost`` asks for; None unless the previous activity has finished."""
+        return self._finished.get(step.sending - 1) if step.if_lost else None
 
     def close(self) -> None:
         """Refuse every attempt that the caller has not begun."""
@@ -187,13 +196,17 @@ class ToolActivities:
         if not _is_call():
             return await self.recorded(given)
         step = _step_in(given)
-        dispatcher = self._accept(step)
+        dispatcher = self._dispatcher_of(step)
+        if lost := dispatcher.lost_outcome(step):
+            return lost.result()
+        if not dispatcher.receive(step):
+            raise _may_have_been_made()
         self.enter_application()
 
         run_step = activities_of([dispatcher.tool], self.pipeline)[dispatcher.tool.name]
         call = asyncio.create_task(run_step(step))
         try:
-            return await asyncio.shield(call)
+            await asyncio.wait([call])
         except asyncio.CancelledError:
             reason = activity.cancellation_details()
             is_cancelled_by_saga = reason is not None and reason.cancel_requested
@@ -201,18 +214,17 @@ class ToolActivities:
             if not (is_cancelled_by_saga and dispatcher.is_running):
                 call.cancel()
             return await call
+        dispatcher.keep_outcome(step, call)
+        return call.result()
 
-    def _accept(self, step: StepInput) -> AttemptDispatcher:
-        """Return the running activity's dispatcher, or fail the activity if it must not make the call."""
-        dispatcher = self.dispatchers.get(step.call.request or "")
-        # An activity with ``if_lost`` may make the call only if the previous one never arrived
-        # (``AttemptDispatcher.receive``). Without the dispatcher we can't know that, so such an activity gets the
-        # second error below.
-        if dispatcher is None and not step.if_lost:
-            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
-        if dispatcher is None or not dispatcher.receive(step):
-            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
-        return dispatcher
+    def _dispatcher_of(self, step: StepInput) -> AttemptDispatcher:
+        """Return the running activity's dispatcher, or fail the activity if its caller has left."""
+        if dispatcher := self.dispatchers.get(step.call.request or ""):
+            return dispatcher
+        if step.if_lost:
+            # Only the dispatcher knew whether the previous activity has arrived.
+            raise _may_have_been_made()
+        raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
@@ -308,6 +320,10 @@ class _ResultBackupInbound(ActivityInboundInterceptor):
         if tool.undo and not can_be_found_again:
             dispatcher.backup_result = LateResult(tool=tool.name, call=call, result=output.result)
         return output
+
+
+def _may_have_been_made() -> ApplicationError:
+    return ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
 
 
 def _is_call() -> bool:

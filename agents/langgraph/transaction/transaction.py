@@ -23,7 +23,6 @@ from typing import NoReturn, Protocol, TypeVar
 from langgraph.config import get_stream_writer
 from langgraph.runtime import get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
-from temporalio.service import RPCError
 
 from countermand.agents.langgraph.approvals import TextApprovalPrompt
 from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequestOutcome, ResidualEffects, claim
@@ -36,12 +35,12 @@ from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.saga.client.loop_bridge import EngineWork, WaitingCaller
 from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.idempotency.requests import IdempotentRequest
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
     SagaRolledBack,
-    TemporalUnreachable,
     ToolDeclarationError,
 )
 from countermand.saga.model.ids import RUN
@@ -300,11 +299,8 @@ class Transaction:
             rollback=self.options.rollback,
             traceparent=traceparent_of(self.span),
         )
-        try:
+        with unreachable_means(f"Request {request.key!r} was not run"):
             self.saga_client, self.original_outcome = await claim(self.engine, request, start, caller)
-        except RPCError as error:
-            message = f"request {request.key!r} was not run, as Temporal does not answer ({error})"
-            raise TemporalUnreachable(message) from error
 
         self.key = request.key
         self._principal = request.principal

@@ -115,12 +115,12 @@ def _tls(temporal: TemporalFacts) -> DoctorFinding:
 
 
 def _search_attribute(temporal: TemporalFacts) -> DoctorFinding:
-    if temporal.saga_state:
-        return _ok("search attribute", "SagaState, SagaTenant, SagaUser and SagaDigest are registered")
+    if not temporal.missing_attributes:
+        return _ok("search attribute", "all are registered")
     return _error(
         "search attribute",
-        "SagaState, SagaTenant, SagaUser or SagaDigest is not registered, so no saga can run",
-        "run 'countermand admin setup'",
+        f"the namespace lacks {', '.join(temporal.missing_attributes)}, so no saga can run",
+        "run 'countermand admin setup'; on a managed Temporal, first create them with the type Keyword",
     )
 
 

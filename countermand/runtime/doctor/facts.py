@@ -18,7 +18,6 @@ from redis.asyncio import RedisCluster
 from redis.exceptions import NoPermissionError, RedisError
 from temporalio.api.common.v1 import Payload
 from temporalio.api.enums.v1 import TaskQueueType
-from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import GetSystemInfoRequest
 from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
@@ -38,14 +37,14 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
-from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, count_workers, if_found
+from countermand.saga.history.temporal_queries import count_workers, if_found
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.backup_restore import behind_their_records
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
-from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.namespace import missing_search_attributes, retention
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
@@ -146,7 +145,7 @@ class TemporalFacts(FrozenModel):
         tls: Whether the connection is encrypted.
         version: The server's version.
         retention: How long the histories of closed workflows are kept.
-        saga_state: Whether the search attributes are registered.
+        missing_attributes: The search attributes that the namespace lacks.
         janitor: The janitor's health.
         janitor_key: The id of the key that encrypted the janitor's schedule; empty if none did.
         clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.
@@ -165,7 +164,7 @@ class TemporalFacts(FrozenModel):
     tls: bool
     version: str
     retention: timedelta
-    saga_state: bool
+    missing_attributes: tuple[str, ...]
     janitor: JanitorHealth
     janitor_key: str = ""
     clock_ahead: timedelta = timedelta()
@@ -272,10 +271,8 @@ async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: Loc
         return str(error)
 
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
-    attributes = await client.operator_service.list_search_attributes(
-        ListSearchAttributesRequest(namespace=client.namespace)
-    )
-    registered = all(key.name in attributes.custom_attributes for key in SEARCH_ATTRIBUTES)
+    missing_attributes = await missing_search_attributes(client)
+    registered = not missing_attributes
     return TemporalFacts(
         host=endpoints.temporal_host,
         namespace=client.namespace,
@@ -284,7 +281,7 @@ async def _temporal(settings: Settings, endpoints: ServerEndpoints, release: Loc
         tls=not endpoints.embedded and bool(load_profile(settings).get("tls")),
         version=system.server_version,
         retention=await retention(client),
-        saga_state=registered,
+        missing_attributes=tuple(missing_attributes),
         janitor=await janitor_health(client),
         janitor_key=await _janitor_key(client),
         clock_ahead=await clock_ahead(client),

@@ -18,7 +18,7 @@ TEMPORAL = TemporalFacts(
     tls=True,
     version="1.29.1",
     retention=timedelta(days=7),
-    saga_state=True,
+    missing_attributes=(),
     janitor=JanitorHealth(last_sweep=datetime(2026, 1, 1, tzinfo=UTC)),
 )
 NEW_YEAR = datetime(2026, 1, 1, tzinfo=UTC)
@@ -59,7 +59,7 @@ def test_a_good_installation_has_no_problem() -> None:
         (temporal(version="1.24.2"), "error", "server 1.24.2 at", "upgrade it to 1.28"),
         (temporal(tls=False), "warning", "is not encrypted", "TEMPORAL_TLS=true"),
         (
-            temporal(saga_state=False),
+            temporal(missing_attributes=("SagaUser",)),
             "error",
             "SagaState, SagaTenant, SagaUser or SagaDigest is not registered",
             "countermand admin setup",

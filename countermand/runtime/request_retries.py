@@ -1,0 +1,72 @@
+"""Retries a client's requests while Temporal throttles them or is down.
+
+Temporal's SDK gives a request up after ten seconds, but a rate limit or a failover lasts longer. Its ``RetryConfig``
+can't help: that would also prolong the requests which have a short timeout on purpose, and a worker's shutdown.
+
+A retry sends the very same request, with its request id or update id, so Temporal carries it out once.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import TypeVar
+
+from temporalio.plugin import SimplePlugin
+from temporalio.service import ConnectConfig, RPCError, RPCStatusCode, ServiceClient
+from typing_extensions import override
+
+from countermand.runtime.temporal_internals import InterceptedServiceClient
+
+T = TypeVar("T")
+
+_OUTAGE = {RPCStatusCode.UNAVAILABLE, RPCStatusCode.UNKNOWN, RPCStatusCode.CANCELLED, RPCStatusCode.DEADLINE_EXCEEDED}
+"""The statuses of a request whose connection was refused, was reset, or has stayed silent."""
+
+_PAUSE = 0.5
+"""Seconds between two rounds of the SDK's own retries, which have a backoff and jitter."""
+
+
+class RequestRetryPlugin(SimplePlugin):
+    """Retries each request of one client, unless the request has a timeout of its own.
+
+    Args:
+        throttled_for: How many seconds a request is retried while Temporal answers ``RESOURCE_EXHAUSTED``.
+        outage_for: How many seconds of an outage are waited for. Later requests in the same outage don't wait again.
+    """
+
+    def __init__(self, *, throttled_for: float, outage_for: float) -> None:
+        super().__init__("countermand.RequestRetryPlugin")
+        self._throttled_for = throttled_for
+        self._outage_for = outage_for
+        self._outage_began: float | None = None
+
+    @override
+    async def connect_service_client(
+        self, config: ConnectConfig, next: Callable[[ConnectConfig], Awaitable[ServiceClient]]
+    ) -> ServiceClient:
+        return InterceptedServiceClient(await next(config), self._send)
+
+    async def _send(self, send: Callable[[], Awaitable[T]], own_timeout: timedelta | None) -> T:
+        # A long poll may have waited for a while, so the time counts from the first failure.
+        first_failure: float | None = None
+        while True:
+            try:
+                response = await send()
+            except RPCError as error:
+                first_failure = first_failure or time.monotonic()
+                if own_timeout is not None or time.monotonic() >= self._retry_until(error, first_failure):
+                    raise
+                await asyncio.sleep(_PAUSE)
+            else:
+                self._outage_began = None
+                return response
+
+    def _retry_until(self, error: RPCError, first_failure: float) -> float:
+        """Record a failure, and return the time until which its request is retried."""
+        if error.status is RPCStatusCode.RESOURCE_EXHAUSTED:
+            return first_failure + self._throttled_for
+        if error.status not in _OUTAGE:
+            return first_failure
+        self._outage_began = self._outage_began or time.monotonic()
+        return min(first_failure, self._outage_began) + self._outage_for
