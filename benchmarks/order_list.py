@@ -16,6 +16,7 @@ from time import perf_counter
 
 from temporalio.client import Client
 
+from countermand import TenantScope
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import LOG_SCHEMA
@@ -84,7 +85,7 @@ async def paired(small: Client, large: Client, search: SagaQuery) -> tuple[float
     lengths: set[int] = set()
     for client in (small, large) * REPEATS:
         began = perf_counter()
-        lengths.add(len(await search_sagas(client, Principal(), search)))
+        lengths.add(len(await search_sagas(client, TenantScope(), search)))
         times[client].append(1000 * (perf_counter() - began))
     if len(lengths) > 1:
         raise RuntimeError(f"{search} returns {lengths} orders: the times are not comparable")

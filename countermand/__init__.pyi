@@ -4,6 +4,8 @@ from countermand.application.client import Countermand as Countermand
 from countermand.payloads.encryption import EncryptionError as EncryptionError
 from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
+from countermand.saga.model.access import TenantScope as TenantScope
+from countermand.saga.model.errors import AccessDenied as AccessDenied
 from countermand.saga.model.errors import AnswerConflict as AnswerConflict
 from countermand.saga.model.errors import CountermandError as CountermandError
 from countermand.saga.model.errors import IdempotencyError as IdempotencyError

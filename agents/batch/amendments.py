@@ -30,9 +30,9 @@ from countermand.agents.batch.state import CANCELLED, BatchState, EndedAttempt
 from countermand.agents.batch.workflow import PAUSED_MEMO
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.history.temporal_queries import owner_query
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.ids import BATCH, BATCH_TYPE
-from countermand.saga.model.types import Principal
 
 _OTHER_OPTIONS = "has run with another user or configuration: pass the same options as before"
 
@@ -224,7 +224,7 @@ async def _batches_to_compare(client: Client, tenant: str, *, has_records: bool)
     """The ids of a tenant's batches, without finished ones if their records have all that they have done."""
     batches: set[str] = set()
     finished: set[str] = set()
-    of_tenant = owner_query(Principal(tenant=tenant))
+    of_tenant = owner_query(TenantScope(tenant=tenant))
     query = f"WorkflowType = '{BATCH_TYPE}' AND ExecutionStatus != 'ContinuedAsNew' AND {of_tenant}"
     # Temporal lists each run of a batch workflow, the newest first.
     async for run in client.list_workflows(query):

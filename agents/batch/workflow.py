@@ -25,7 +25,7 @@ from countermand.agents.batch.state import MAX_WAITING, BatchSettings, BatchStat
 from countermand.agents.chat.turn_io import LINE_WAITS, BatchLineWait, TurnInput, TurnResult, result_of_turn
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.graph_turn import start_saga
-from countermand.saga.model.ids import BATCH_TYPE
+from countermand.saga.model.ids import BATCH_TYPE, REQUEST, STARTED_BY
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel
 from countermand.saga.model.workflow_helpers import wait_until
@@ -197,8 +197,11 @@ class BatchWorkflow:
 
     async def _run_saga(self, saga: str, line: BatchLine) -> TurnResult | None:
         """Start a line's saga and wait for its result, which is None if it is terminated."""
+        memo: dict[str, object] = {REQUEST: line.request_digest}
+        if line.user:
+            memo[STARTED_BY] = self._settings.principal
         try:
-            child = await start_saga(_turn_for(line, self._settings), saga, request=line.request_digest)
+            child = await start_saga(_turn_for(line, self._settings), saga, memo=memo)
         except WorkflowAlreadyStartedError:
             # The previous batch workflow started this saga just before it was terminated.
             child = None

@@ -46,7 +46,7 @@ from countermand.agents.chat.session_state import (
 )
 from countermand.agents.chat.store import TEXT
 from countermand.agents.chat.turn_io import TOOL_MISSING, TurnInput, TurnResult
-from countermand.agents.chat.workflows.chat_session import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
+from countermand.agents.chat.workflows.chat_session import BUSY, KEY_REUSED, NOT_EDITABLE, NOT_OWNER, ChatSession
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.chat.workflows.session_turn import turn_id_of
 from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_text
@@ -64,7 +64,8 @@ from countermand.saga.history.temporal_queries import (
     read_start_input,
 )
 from countermand.saga.idempotency.requests import check_key
-from countermand.saga.model.errors import CountermandError, IdempotencyError
+from countermand.saga.model.access import TenantScope
+from countermand.saga.model.errors import AccessDenied, CountermandError, IdempotencyError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import RESERVED
 from countermand.saga.model.masking import masked_json
@@ -136,6 +137,7 @@ class ChatClient:
         """Send a message, and start the session if it does not exist; returns without waiting for the answer.
 
         Raises:
+            AccessDenied: Another user or tenant has started the session.
             SessionClosed: The session has ended, or has reached its maximum number of turns.
             SessionBusy: Too many messages are waiting.
             ToolNotServed: The graph uses a tool that the worker does not serve.
@@ -143,10 +145,9 @@ class ChatClient:
             MessageNotEditable: It is an edit that the session refuses.
         """
         if idempotency_key is not None:
-            # The user is part of the id, so that two users of one session can choose the same key.
-            turn_id = digest([message.by, check_key(idempotency_key)])[-32:]
+            turn_id = digest(check_key(idempotency_key))[-32:]
             message = message.model_copy(update={"turn_id": turn_id})
-        message = await self._shortened(message)
+        message = await self._shortened(message.model_copy(update={"tenant": self.tenant}))
 
         while True:
             ticket = await self._send(message, idempotency_key)
@@ -185,6 +186,7 @@ class ChatClient:
                 model=self.model,
                 options=self.options,
                 tenant=self.tenant,
+                user=message.by,
             ),
             id=self.session,
             task_queue=self.task_queue,
@@ -211,6 +213,8 @@ class ChatClient:
     def _error_for(self, refused: ApplicationError | None) -> CountermandError:
         """Translate the session's refusal of a message. None means that the session's workflow has ended."""
         if refused is not None:
+            if refused.type == NOT_OWNER:
+                return AccessDenied(f"conversation {self.session!r}: {refused.message}")
             if refused.type == NOT_EDITABLE:
                 return MessageNotEditable(refused.message)
             if refused.type == BUSY:
@@ -223,7 +227,7 @@ class ChatClient:
         """Check that an existing session has this chat's settings, so that reusing it can't bypass a stricter policy.
 
         Raises:
-            SessionClosed: The session began with another tenant, model, graph or policy.
+            SessionClosed: The session began with another model, graph or policy.
         """
         began = await read_session(self.client, self.session)
         if began is not None and _fixed_settings(began) != _fixed_settings(self):
@@ -394,7 +398,7 @@ def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:
 
 def _fixed_settings(session: SessionInput | ChatClient) -> object:
     """The settings that can't change during a conversation."""
-    return session.tenant, session.model, session.graph.authority
+    return session.model, session.graph.authority
 
 
 # Edit a message, or have it answered again: undo the sagas from there on, cut the conversation back, and send it.
@@ -547,7 +551,7 @@ async def _undo(chat: ChatClient, saga: _WithdrawnSaga, actor: str) -> tuple[Wit
     elif saga.is_undoable and await revocable(client, saga.id):
         # With a conflict or ``four_eyes``, the saga stays as it is, and its effects are returned below.
         with suppress(NotRevocable):
-            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON, scope=Principal(tenant=chat.tenant))
+            await revoke(client, saga.id, by=actor, actor=actor, reason=_REASON, scope=TenantScope(tenant=chat.tenant))
 
     if not saga.effects:
         return ()

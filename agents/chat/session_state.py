@@ -64,6 +64,7 @@ class SendMessageRequest(FrozenModel):
     attachments: Attachments = ()
     confirmed: bool = False
     by: Sender = None
+    tenant: str = Field(default="default", pattern=ID_PATTERN, description="That of the sender; set by ``ChatClient``.")
     edit: MessageEditRequest | None = Field(default=None, exclude_if=lambda edit: edit is None)
     stored: StoredTextRef | None = Field(default=None, exclude_if=lambda stored: stored is None)
 
@@ -94,6 +95,8 @@ class SessionInput(FrozenModel):
     model: str = ""
     options: SagaOptions = SagaOptions()
     tenant: str = Field(default="default", pattern=ID_PATTERN)
+    # The sender of the first message. No other user can continue the conversation.
+    user: Sender = None
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
     context: ContextRef | None = Field(default=None, description="The conversation so far; None before a turn.")
     # The ``SendMessageRequest.turn_id`` of each turn, including the ``queued`` ones.

@@ -42,7 +42,10 @@ from countermand.application.engine import ApplicationEngine, EngineRegistry, Wo
 from countermand.application.names import checked_id, default_name, task_queue_of
 from countermand.application.transaction_block import TransactionBlock
 from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, WaitingCaller, blocking
+from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import all_steps
+from countermand.saga.history.temporal_queries import unreachable_means
+from countermand.saga.model.access import DEFAULT_TENANT, UNSCOPED, Scope, TenantScope, Unscoped, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
@@ -63,6 +66,8 @@ if TYPE_CHECKING:
     from countermand.saga.revocation.selection import Selection
 
 _engines = EngineRegistry()
+
+_MAY_BE_REVOKING = "The revocation may go on: repeat this call, which undoes nothing twice"
 
 
 class Countermand:
@@ -242,12 +247,14 @@ class Countermand:
         return wrapped
 
     @overload
-    def report(self, saga_id: str, /) -> SagaReport: ...
+    def report(self, saga_id: str, /, *, scope: Scope = ...) -> SagaReport: ...
     @overload
     def report(self, result: object, /) -> SagaReport | None: ...
     @overload
-    def report(self, graph: AnyGraph, /, config: RunnableConfig) -> SagaReport | None: ...
-    def report(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
+    def report(self, graph: AnyGraph, /, config: RunnableConfig, *, scope: Scope = ...) -> SagaReport | None: ...
+    def report(
+        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | Unscoped = UNSCOPED
+    ) -> SagaReport | None:
         """Return the report of a run, of a saga, or of a thread's last run; None if that run had no step.
 
         A result has the report from the end of its run. The other two are current, with any recovery or revocation.
@@ -256,11 +263,12 @@ class Countermand:
             source: What ``invoke`` of a wrapped graph has returned; or the ``id`` of a saga; or with ``config``, a
                 wrapped graph that has a checkpointer.
             config: The thread; with a ``checkpoint_id``, the run that has written that checkpoint.
+            scope: The signed-in user, who then finds only the sagas that they have started or that act for them.
 
         Raises:
             TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
-            SagaNotFound: No saga has this id.
-            ValueError: The graph has no checkpointer, or the config names no thread.
+            SagaNotFound: No saga of the scope has this id.
+            ValueError: The graph has no checkpointer, the config names no thread, or the scope names no user.
 
         Example::
 
@@ -270,29 +278,34 @@ class Countermand:
         """
         if config is not None:
             thread = GraphThread.of(cast("AnyGraph", source), config)
-            return SyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
+            return SyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread, scope)).wait()
         if isinstance(source, str):
-            return blocking(self._report_of_saga)(source)
+            return blocking(self._report_of_saga)(source, scope)
         return _report_in(source)
 
     @overload
-    async def areport(self, saga_id: str, /) -> SagaReport: ...
+    async def areport(self, saga_id: str, /, *, scope: Scope = ...) -> SagaReport: ...
     @overload
     async def areport(self, result: object, /) -> SagaReport | None: ...
     @overload
-    async def areport(self, graph: AnyGraph, /, config: RunnableConfig) -> SagaReport | None: ...
-    async def areport(self, source: object, /, config: RunnableConfig | None = None) -> SagaReport | None:
+    async def areport(self, graph: AnyGraph, /, config: RunnableConfig, *, scope: Scope = ...) -> SagaReport | None: ...
+    async def areport(
+        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | Unscoped = UNSCOPED
+    ) -> SagaReport | None:
         """Like ``report``. It reads a thread with the checkpointer's async methods.
 
         Args:
             source: A run's result, a saga's id, or a wrapped graph.
             config: The graph's thread.
+            scope: The signed-in user.
         """
         if config is not None:
             thread = GraphThread.of(cast("AnyGraph", source), config)
-            return await AsyncCaller(self._running_engine().submit, partial(self._report_of_thread, thread)).wait()
+            return await AsyncCaller(
+                self._running_engine().submit, partial(self._report_of_thread, thread, scope)
+            ).wait()
         if isinstance(source, str):
-            return await self._report_of_saga(source)
+            return await self._report_of_saga(source, scope)
         return _report_in(source)
 
     def transaction(
@@ -410,7 +423,7 @@ class Countermand:
         Args:
             graph: What ``serve`` has returned; by default the graph of this object's toolset.
             model: As in ``--model``, for a graph with a ``TurnContext``. A toolset's graph has that of the settings.
-            session: The conversation's id; by default a new one. Another tenant, graph or model can't continue it.
+            session: The conversation's id; by default a new one. Another user, graph or model can't continue it.
             principal: Who is speaking.
 
         Returns:
@@ -500,7 +513,7 @@ class Countermand:
                 a row as run at once, and at least five, have failed for one reason.
             retry_failed: In a repeated call, run the lines again that were rolled back or had no effect.
             retry_revoked: In a repeated call, run the lines again that were revoked.
-            principal: On whose behalf they run.
+            principal: Who starts the batch. Its lines act for that user too, unless ``user`` is given.
             user: Gives each line a user of its own. This is a template that names fields, as in ``"{customer}"``.
             configurable: Such templates for the values of each line's ``config["configurable"]``.
             context: Such templates for the fields of each line's runtime context.
@@ -529,9 +542,6 @@ class Countermand:
             raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
-        batch_id = await batches.batch_of_request(
-            client, key, checked, application=self.task_queue, principal=principal
-        )
         settings = BatchSettings(
             graph=served,
             model=chosen_model,
@@ -542,11 +552,15 @@ class Countermand:
         )
         retry = outcomes_to_retry(failed=retry_failed, revoked=retry_revoked)
         queue = batches.queue_of_batches(self.task_queue)
-        await batches.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
-        return await wait_for_results(client, batch_id, checked)
+        with unreachable_means(f"The batch may go on: to follow it, repeat this call with idempotency_key={key!r}"):
+            batch_id = await batches.batch_of_request(
+                client, key, checked, application=self.task_queue, principal=principal
+            )
+            await batches.start(client, batch_id, checked, settings, task_queue=queue, retry=retry)
+            return await wait_for_results(client, batch_id, checked)
 
     async def arevoke(
-        self, saga_id: str, *, by: str, reason: str, scope: Principal = ANONYMOUS, despite_conflicts: bool = False
+        self, saga_id: str, *, by: str, reason: str, scope: Scope = DEFAULT_TENANT, despite_conflicts: bool = False
     ) -> SagaReport:
         """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
@@ -554,13 +568,14 @@ class Countermand:
             saga_id: The saga.
             by: Who decided, for the audit log.
             reason: The reason, for the audit log.
-            scope: The tenant that has to own the saga. Add the signed-in user, so that they reach only their own.
+            scope: The signed-in user, who reaches only the sagas that they have started; or an operator's tenant.
             despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
         Raises:
             NotRevocable: It is outside the scope, did not commit, did nothing that can be undone, or has a conflict; or
                 its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
             ToolMissing: This process does not have one of its undos.
+            ValueError: The scope names no user.
 
         Example::
 
@@ -569,26 +584,35 @@ class Countermand:
             report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
             assert report.state == "compensated"
         """
-        from countermand.saga.revocation.client import revoke
+        from countermand.saga.revocation.client import check_may_revoke, revoke
 
-        actor = f"operator:{checked_id('by', by)}"
+        check_scope(scope)
+        actor = _actor(by, scope)
         client = await self.client()
-        for step in await all_steps(client, saga_id):
-            # This raises ``ToolMissing`` now. Otherwise the revocation would wait forever for a worker with the tool.
-            tools_of(client).named(step.tool)
-        return await revoke(
-            client, saga_id, by=by, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
-        )
+        with unreachable_means(_MAY_BE_REVOKING):
+            # This comes first, because the next error would reveal another user's saga.
+            await check_may_revoke(client, saga_id, scope)
+            for step in await all_steps(client, saga_id):
+                # This raises ``ToolMissing`` now. Otherwise the revocation would wait for a worker with the tool.
+                tools_of(client).named(step.tool)
+            return await revoke(
+                client, saga_id, by=by, actor=actor, reason=reason, scope=scope, despite_conflicts=despite_conflicts
+            )
 
-    async def apreview_revoke(self, selection: "Selection", *, by: str) -> "RevocationReport":
+    async def apreview_revoke(
+        self, selection: "Selection", *, by: str, scope: Scope | Unscoped = UNSCOPED
+    ) -> "RevocationReport":
         """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.
 
         Args:
-            selection: The sagas. For a customer, set its ``user``.
+            selection: The sagas.
             by: Who asks, for the audit log.
+            scope: As in ``revoke``. By default, ``by`` is an operator of the selection's tenant, unless the selection
+                names that very ``user``.
 
         Raises:
-            NotRevocable: No committed saga matches.
+            NotRevocable: No committed saga of the scope matches, or the ``last`` one is not known yet.
+            ValueError: The scope names no user.
 
         Example::
 
@@ -600,25 +624,35 @@ class Countermand:
         """
         from countermand.saga.revocation.client import preview_revoke
 
+        scope = _scope_of_revocation(scope, by, selection)
         own = selection.model_copy(update={"task_queue": selection.task_queue or self.task_queue})
-        return await preview_revoke(await self.client(), own, actor=_actor(by, selection))
+        with unreachable_means("Nothing was undone"):
+            return await preview_revoke(await self.client(), own, actor=_actor(by, scope), scope=scope)
 
-    async def aconfirm_revoke(self, preview_id: str, *, by: str, reason: str) -> "RevocationReport":
+    async def aconfirm_revoke(
+        self, preview_id: str, *, by: str, reason: str, scope: Scope | Unscoped = UNSCOPED
+    ) -> "RevocationReport":
         """Revoke those sagas of a preview that can be undone, and wait for the report. A repeat undoes nothing more.
 
         Args:
-            preview_id: The ``id`` of the preview. Check first that it is that of your user.
+            preview_id: The ``id`` of the preview.
             by: Who confirms, for the audit log.
             reason: The reason, for the audit log.
+            scope: As in ``preview_revoke``. A user can confirm only a preview that was made with their scope.
 
         Raises:
-            NotRevocable: The preview has expired or has nothing to undo, or ``four_eyes`` needs another person.
+            NotRevocable: The preview is outside the scope, has expired or has nothing to undo; or ``four_eyes`` needs
+                another person.
+            ValueError: The scope names no user.
         """
-        from countermand.saga.revocation.client import confirm_revoke, read_status
+        from countermand.saga.revocation.client import check_may_control, confirm_revoke, read_status
 
         client = await self.client()
-        status = await read_status(client, preview_id)
-        return await confirm_revoke(client, preview_id, actor=_actor(by, status.selection), reason=reason)
+        with unreachable_means(_MAY_BE_REVOKING):
+            status = await read_status(client, preview_id)
+            scope = _scope_of_revocation(scope, by, status.selection)
+            check_may_control(status, scope)
+            return await confirm_revoke(client, preview_id, actor=_actor(by, scope), reason=reason)
 
     run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)
@@ -692,10 +726,15 @@ class Countermand:
         transaction.recorder = RunRecorder() if self.settings.record_runs else None
         return transaction
 
-    async def _report_of_saga(self, saga_id: str) -> SagaReport:
-        return await report_of_run(await self.client(), saga_id)
+    async def _report_of_saga(self, saga_id: str, scope: Scope | Unscoped) -> SagaReport:
+        client = await self.client()
+        with unreachable_means("Try again"):
+            await _check_may_read(client, saga_id, scope)
+            return await report_of_run(client, saga_id)
 
-    async def _report_of_thread(self, thread: GraphThread | None, caller: WaitingCaller) -> SagaReport | None:
+    async def _report_of_thread(
+        self, thread: GraphThread | None, scope: Scope | Unscoped, caller: WaitingCaller
+    ) -> SagaReport | None:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
@@ -703,8 +742,11 @@ class Countermand:
         saga_id = origin and (origin.saga_ref.finishes or origin.saga_ref.saga)
         if not saga_id:
             return None
+        client = await self._running_engine().client()
         try:
-            return await latest_report(await self._running_engine().client(), saga_id)
+            with unreachable_means("Try again"):
+                await _check_may_read(client, saga_id, scope)
+                return await latest_report(client, saga_id)
         except SagaNotFound:
             # A run has its id from the start, but its saga begins only with the first effect.
             return None
@@ -732,9 +774,26 @@ class Countermand:
         return engine
 
 
-def _actor(by: str, selection: "Selection") -> str:
-    """Name a person for the audit log. Whoever revokes only their own sagas is a customer."""
-    role = "customer" if selection.user == by else "operator"
+async def _check_may_read(client: Client, saga_id: str, scope: Scope | Unscoped) -> None:
+    """Raise ``SagaNotFound`` for a saga outside a scope, in the same words as for one that does not exist."""
+    if scope is UNSCOPED:
+        return
+    check_scope(scope)
+    if not await may_read_saga(client, saga_id, scope):
+        raise SagaNotFound(f"saga {saga_id!r} does not exist for {scope}")
+
+
+def _scope_of_revocation(given: Scope | Unscoped, by: str, selection: "Selection") -> Scope:
+    """Check a ``scope`` argument, or choose its default. Nobody is by default the operator of their own account."""
+    if given is UNSCOPED:
+        return selection.scope if selection.user == by else TenantScope(tenant=selection.tenant)
+    check_scope(given)
+    return given
+
+
+def _actor(by: str, scope: Scope) -> str:
+    """Name a person for the audit log."""
+    role = "customer" if isinstance(scope, Principal) else "operator"
     return f"{role}:{checked_id('by', by)}"
 
 

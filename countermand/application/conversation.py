@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
+
+from temporalio.service import RPCError
 
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.session_state import AcceptedTurn, SendMessageRequest
@@ -11,6 +13,7 @@ from countermand.agents.chat.turn_io import TurnResult
 from countermand.agents.langgraph.calls.step_call import log_pending
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import blocking
+from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.reports import SagaReport
 
 _POLL_INTERVAL = 2.0
@@ -58,9 +61,11 @@ class Conversation:
             The answer, also after a rollback: read its ``ending``.
 
         Raises:
+            AccessDenied: Another user or tenant has started the conversation.
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
             IdempotencyError: The key was used for another message.
             Overloaded: The message has waited too long for Temporal, and was not sent.
+            TemporalUnreachable: An outage has lasted too long. The turn may go on: the error says how to find it.
             ValueError: There is a key, but the conversation was begun without a ``session``.
         """
         if idempotency_key is not None and not self._is_named:
@@ -69,18 +74,21 @@ class Conversation:
             )
 
         chat = await self._connect()
-        attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
+        with unreachable_means("The message was not sent"):
+            attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
         message = SendMessageRequest(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
 
         sending: asyncio.Task[AcceptedTurn] | None = None
         try:
             async with self._admitted():
                 # An existing session keeps the policy and the model that it began with, so refuse one with others.
-                await chat.check_unchanged(self.session)
+                with unreachable_means("The message was not sent"):
+                    await chat.check_unchanged(self.session)
                 # The message may arrive even if the caller is cancelled. Shield it to learn which turn to stop.
-                sending = asyncio.create_task(chat.say(message, idempotency_key))
+                sending = asyncio.create_task(_send(chat, message, idempotency_key))
                 accepted = await asyncio.shield(sending)
-            return await _result(chat, accepted)
+            with unreachable_means(f"The turn goes on: see 'countermand saga show {accepted.saga_id}'"):
+                return await _result(chat, accepted)
         except asyncio.CancelledError:
             if sending is None:
                 # The message was not sent, so there is no turn to stop.
@@ -88,10 +96,16 @@ class Conversation:
             accepted = await sending
             await chat.cancel(accepted, "its caller stopped waiting")
             # Wait for the rollback: the process may be about to exit.
-            await chat.result(accepted)
+            with suppress(RPCError):
+                await chat.result(accepted)
             raise
 
     say = blocking(asay)
+
+
+async def _send(chat: ChatClient, message: SendMessageRequest, idempotency_key: str | None) -> AcceptedTurn:
+    with unreachable_means(f"The message may have reached {chat.session!r}: repeat it only with its idempotency_key"):
+        return await chat.say(message, idempotency_key)
 
 
 async def _result(chat: ChatClient, accepted: AcceptedTurn) -> TurnResult:

@@ -28,6 +28,7 @@ from countermand.cache.connection import RedisConnection, RedisUnavailable
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.audit.log import SaltStore
+from countermand.saga.history.owners import SESSION_TYPE
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
@@ -37,6 +38,7 @@ from countermand.saga.history.temporal_queries import (
     owner_query,
     read_start_input,
 )
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import AUDIT, BATCH_TYPE, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import UNFINISHED
@@ -47,9 +49,8 @@ from countermand.saga.recovery.saga_reader import read_recorded_saga
 if TYPE_CHECKING:
     from countermand.cache.sql_checkpointer import SqlCheckpointer
 
-_SESSION = "ChatSession"
 
-_NOT_SAGAS = {"SessionTurn", "RelayedTurn", "StoredData"}
+_NOT_SAGAS = {RETRY_ACTIVITY, "SessionTurn", "RelayedTurn", "StoredData"}
 """Workflows that only hold a message or pass it on to its saga. They are erased, but not counted as sagas."""
 
 
@@ -91,10 +92,10 @@ async def forget(
     """
     owner = Principal(user=user, tenant=tenant)
     listed = [run async for run in client.list_workflows(owner_query(owner))]
-    sessions = {run.id for run in listed if run.workflow_type == _SESSION}
+    sessions = {run.id for run in listed if run.workflow_type == SESSION_TYPE}
     batches = [run for run in listed if run.workflow_type == BATCH_TYPE]
     recorded = await records_of(client).ids_of(owner)
-    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {_SESSION, BATCH_TYPE}}
+    sagas = recorded | {saga_id_of(run.id) for run in listed if run.workflow_type not in {SESSION_TYPE, BATCH_TYPE}}
 
     # Check before anything changes, so that a refusal leaves the conversations open.
     await _ended_runs(client, owner, sagas | await _ids_of_turns(client, sessions), batches)

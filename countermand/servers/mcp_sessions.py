@@ -17,12 +17,14 @@ from countermand.cache.values import (
     SessionFact,
     SessionFacts,
 )
+from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.temporal_queries import if_found, owner_query
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.types import JsonObject
 from countermand.saga.recovery.saga_reader import SagaNotFound, read_saga
 from countermand.servers.access.mcp import caller
-from countermand.servers.access.users import Permission, owner_of_saga
+from countermand.servers.access.users import Permission
 
 T = TypeVar("T")
 
@@ -61,9 +63,14 @@ class TemporalSessionReader:
         user = caller()
         return user.tenant if user else self._tenant
 
+    @property
+    def _scope(self) -> TenantScope:
+        """All roles that may use this server have the scope of their tenant."""
+        return TenantScope(tenant=self.tenant)
+
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
-        query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self.tenant))}"
+        query = f"WorkflowType = 'ChatSession' AND {owner_query(self._scope)}"
         ids = [run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]
         # A session that has continued as new is listed once for each run.
         return tuple(dict.fromkeys(ids))
@@ -104,8 +111,7 @@ class TemporalSessionReader:
 
     async def saga_status(self, saga_id: str) -> JsonObject | None:
         """The ledger of a saga of this tenant."""
-        owner = await owner_of_saga(self._client, saga_id)
-        if owner is None or owner.tenant != self.tenant:
+        if not await may_read_saga(self._client, saga_id, self._scope):
             return None
         try:
             detail = await read_saga(self._client, saga_id)

@@ -33,6 +33,7 @@ from countermand.saga.audit.entries import (
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.runs import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import owned_by
 from countermand.saga.model.default_timeouts import APPEND, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.ids import AUDIT
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -183,6 +184,8 @@ async def _retry_in_background(entries: SagaAuditEntries, closed: ClosedSaga | N
             id=f"{AUDIT}{workflow.info().workflow_id}",
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+            # By its owner, a revocation finds the record that it has to wait for.
+            search_attributes=owned_by(closed.options, closed.principal) if closed else None,
         )
     except WorkflowAlreadyStartedError:
         # An earlier run with this workflow's id has started such a child, which is still retrying.

@@ -30,7 +30,7 @@ from countermand.saga.execution.undo import residuals_of, undo_step
 from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import call_key_of
-from countermand.saga.model.ids import StepId, execution_of
+from countermand.saga.model.ids import STARTED_BY, StepId, execution_of
 from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import (
@@ -197,6 +197,7 @@ class SagaExecutor:
             key=call_key_of(StepId(self.id, execution, no)),
             execution=execution,
             principal=self.principal,
+            started_by=workflow.memo_value(STARTED_BY, None, type_hint=Principal),
             session=self._session,
             agent=agent,
             rule=rule,

@@ -14,6 +14,7 @@ from temporalio.client import Client, RPCTimeoutOrCancelledError, WithStartWorkf
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
@@ -197,10 +198,13 @@ def quoted(value: str) -> str:
     return f"'{escaped}'"
 
 
-def owner_query(owner: Principal) -> str:
-    """The visibility query for a user's workflows; without a user, for all of the tenant."""
-    pairs = [(SAGA_TENANT, owner.tenant), (SAGA_USER, owner.user)]
-    return " AND ".join(f"{key.name} = {quoted(value)}" for key, value in pairs if value)
+def owner_query(scope: Scope) -> str:
+    """The visibility query for the workflows that act for a user, or for anyone of a tenant."""
+    of_tenant = f"{SAGA_TENANT.name} = {quoted(scope.tenant)}"
+    if isinstance(scope, TenantScope):
+        return of_tenant
+    user = "IS NULL" if scope.user is None else f"= {quoted(scope.user)}"
+    return f"{of_tenant} AND {SAGA_USER.name} {user}"
 
 
 def _saga_pairs(saga_id: str, owner: Principal, state: SagaState) -> list[SearchAttributePair[str]]:

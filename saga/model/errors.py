@@ -16,6 +16,7 @@
     ├── IncompatibleRelease          resume the run on a release that has its nodes and tools; nothing was done
     ├── NothingToResume              check the thread's id and its checkpointer; nothing was done
     ├── AnswerConflict               another answer to the interrupt came first; nothing was done
+    ├── AccessDenied                 the conversation is another user's: start a new one; nothing was done
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── Overloaded                   try again later, or in another process; nothing was done
     ├── SagaFailed                   final: the saga can only be rolled back now
@@ -293,6 +294,20 @@ class NothingToResume(CountermandError, RuntimeError):
             agent.invoke(Command(resume="yes"), {"configurable": {"thread_id": "unknown"}})
         except NothingToResume:
             print("This question is no longer open.")
+    """
+
+
+class AccessDenied(CountermandError):
+    """A message was sent to the conversation of another user or tenant. Nothing was done.
+
+    Example::
+
+        served = sagas.serve(agent, name="travel")
+        sagas.chat(served, session="trip-9", principal=Principal(user="ada")).say("A flight to Oslo")
+        try:
+            sagas.chat(served, session="trip-9", principal=Principal(user="bob")).say("Where do I fly?")
+        except AccessDenied:
+            print("Start a conversation of your own.")
     """
 
 

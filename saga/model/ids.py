@@ -55,6 +55,9 @@ RUN = "run-"
 HELD = "countermand.held"
 """The memo of a turn that waits for another release: what the workers' code lacks."""
 
+STARTED_BY = "countermand.started_by"
+"""The memo of a saga that acts for another user than the one who has started it: that starter's ``Principal``."""
+
 CLIENT_OVERDUE = "countermand.client_overdue"
 """The memo of a saga whose lease is in its grace period."""
 

@@ -128,6 +128,7 @@ class StepContext(FrozenModel):
         execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
         principal: The user and tenant on whose behalf it runs.
+        started_by: Who has started the saga, if not its principal, as for a line of an operator's batch.
         session: The conversation, if there is one.
         request: The id that a client gave to the call.
         agent: The agent that chose the call, if any.
@@ -152,6 +153,7 @@ class StepContext(FrozenModel):
     execution: str = Field(default="", exclude_if=lambda execution: not execution)
     attempt: int = Field(default=1, ge=1)
     principal: OnBehalfOf = ANONYMOUS
+    started_by: Principal | None = Field(default=None, exclude_if=lambda starter: starter is None)
     session: str | None = None
     request: str | None = Field(default=None, exclude_if=lambda request: request is None)
     agent: str | None = Field(default=None, pattern=ID_PATTERN)

@@ -23,13 +23,14 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, quoted
+from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Money, Policy
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, JsonObject, Principal
+from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, JsonObject
 from countermand.saga.model.user_accounts import may_be_same_person
 from countermand.saga.model.workflow_helpers import wait_until
 from countermand.saga.notifications import Notification, notify
@@ -267,7 +268,7 @@ class PendingApprovals(NamedTuple):
 
 
 async def pending_approvals(
-    client: Client, *, owner: Principal | None = None, batch: str | None = None, limit: int = 200
+    client: Client, *, owner: Scope | None = None, batch: str | None = None, limit: int = 200
 ) -> PendingApprovals:
     """Ask the running sagas, or those of an owner or a batch, for their open requests. ``limit`` counts sagas."""
     query = "SagaState = 'open' AND ExecutionStatus = 'Running'"

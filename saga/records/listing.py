@@ -13,10 +13,11 @@ from temporalio.client import Client, WorkflowExecution
 
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, SAGA_USER, if_found, owner_query
+from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.types import EffectKind, FrozenModel, Principal
+from countermand.saga.model.types import EffectKind, FrozenModel
 from countermand.saga.records.search import SagaListItem, SagaQuery, contents_of
 from countermand.saga.records.store import records_of
 
@@ -60,8 +61,8 @@ class _RunningSaga:
         return search.state in {None, self.state} and search.user in {None, self.user}
 
 
-async def search_sagas(client: Client, scope: Principal, search: SagaQuery) -> list[SagaListItem]:
-    """Return a page of a user's sagas, the newest first. If ``scope`` names no user, the page is of its tenant's."""
+async def search_sagas(client: Client, scope: Scope, search: SagaQuery) -> list[SagaListItem]:
+    """Return a page of a user's or a tenant's sagas, the newest first."""
     running = await _running_sagas(client, scope)
 
     # Each source supplies up to a full page, since the newest sagas may all be in one of them.
@@ -86,7 +87,7 @@ async def _search_running(client: Client, running: list[_RunningSaga], search: S
     return items
 
 
-async def read_overview(client: Client, scope: Principal) -> SagaStatistics:
+async def read_overview(client: Client, scope: Scope) -> SagaStatistics:
     """Count the sagas that ``search_sagas`` lists."""
     running = await _running_sagas(client, scope)
     recorded_counts = await records_of(client).counts(scope)
@@ -118,7 +119,7 @@ async def read_overview(client: Client, scope: Principal) -> SagaStatistics:
     return SagaStatistics(states=by_state, hours=hours, failed_tools=by_failed_tool.most_common(_FAILED_TOOLS_SHOWN))
 
 
-async def _running_sagas(client: Client, scope: Principal) -> list[_RunningSaga]:
+async def _running_sagas(client: Client, scope: Scope) -> list[_RunningSaga]:
     """Return each saga of a user or a tenant that has a running workflow."""
     # A committed saga's workflow still runs while it writes the record.
     query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"

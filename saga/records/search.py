@@ -54,6 +54,7 @@ class SagaFilters(FrozenModel):
     """The criteria that select sagas, for a list or for a revocation. ``Selection`` describes each field."""
 
     user: str | None = Field(default=None, min_length=1, max_length=256, pattern=r"^[^\x00]*$")
+    started_by: str | None = Field(default=None, min_length=1, max_length=256)
     thread: str | None = Field(default=None, min_length=1, max_length=2048)
     batch: str | None = Field(default=None, min_length=1, max_length=256)
     tool: str | None = Field(default=None, min_length=1, max_length=256)
@@ -70,6 +71,7 @@ class SagaFilters(FrozenModel):
             "id": self.id,
             "thread": self.thread,
             "batch": self.batch,
+            "starter": self.started_by,
             "build": self.build,
             "tool": self.tool,
             "queue": self.task_queue,

@@ -32,6 +32,7 @@ from countermand.saga.audit.database import (
 )
 from countermand.saga.audit.receipt_checks import RecordIndexRows, StoredSagaRecord
 from countermand.saga.history.runs import ClosedSaga
+from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.claims import OncePerClaim, restore_claim
@@ -248,15 +249,15 @@ def _change_counts(changes: Mapping[_CountKey, int], connection: Connection) -> 
             connection.execute(delete(SagaCountRow).filter_by(**group, sagas=0))
 
 
-def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
-    """Build the SQL conditions that select a user's records, or the whole tenant's if ``scope`` has no user."""
+def owned_by(scope: Scope) -> list[ColumnElement[bool]]:
+    """Build the SQL conditions that select a user's records, or a whole tenant's."""
     conditions = [RecordRow.tenant == scope.tenant]
-    if scope.user:
+    if isinstance(scope, Principal):
         conditions.append(RecordRow.account == scope.user)
     return conditions
 
 
-def matching(scope: Principal, search: SagaQuery, without: Collection[str]) -> Select[int]:
+def matching(scope: Scope, search: SagaQuery, without: Collection[str]) -> Select[int]:
     """Build the query for one page of record ids, the newest first. It skips the sagas named in ``without``."""
     query = select(RecordRow.id).where(RecordRow.saga.not_in(without))
     # Most sagas commit, so any other state narrows the search a lot.
@@ -271,7 +272,7 @@ def matching(scope: Principal, search: SagaQuery, without: Collection[str]) -> S
     return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
 
 
-def lasting(scope: Principal, filters: SagaFilters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
+def lasting(scope: Scope, filters: SagaFilters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
     """Build the query for committed and kept sagas, the most recently ended first.
 
     Args:
@@ -310,7 +311,7 @@ def not_compensated(terms: Collection[str], tenant: str, *, since: int) -> Selec
 
 
 def _filtered(
-    query: Select[*ColumnsT], scope: Principal, filters: SagaFilters, *, is_rare_state: bool
+    query: Select[*ColumnsT], scope: Scope, filters: SagaFilters, *, is_rare_state: bool
 ) -> tuple[Select[*ColumnsT], InstrumentedAttribute[int]]:
     """Add the filters to a query, in such a way that the database starts from the most selective index.
 
@@ -324,7 +325,7 @@ def _filtered(
 
     # An id, a thread or a batch selects few sagas. A tool, a build or a queue may select nearly all.
     has_rare_term = bool(filters.id or filters.thread or filters.batch)
-    has_selective_column = bool(scope.user or filters.user or is_rare_state)
+    has_selective_column = isinstance(scope, Principal) or bool(filters.user) or is_rare_state
     if has_rare_term or (terms and not has_selective_column):
         most_selective = terms.pop(0)
         query = query.join(SearchTermRow, SearchTermRow.record == RecordRow.id)
@@ -343,9 +344,9 @@ def _filtered(
     return query, started
 
 
-def counted(scope: Principal) -> Select[int, str, str, int]:
+def counted(scope: Scope) -> Select[int, str, str, int]:
     """Build the query for the number of records by start hour, state and failed tool."""
-    if scope.user is None:
+    if isinstance(scope, TenantScope):
         precomputed = select(SagaCountRow.hour, SagaCountRow.state, SagaCountRow.failed_tool, SagaCountRow.sagas)
         return precomputed.filter_by(tenant=scope.tenant)
 

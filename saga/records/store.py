@@ -33,6 +33,7 @@ from countermand.saga.audit.receipt_checks import StoredSagaRecord, record_fault
 from countermand.saga.audit.watermarks import WatermarkStore
 from countermand.saga.history.runs import ClosedSaga, ClosedSagaStore, closed_sagas_of, load_payloads
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.access import Ownership, Scope
 from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
@@ -206,13 +207,13 @@ class SagaRecordStore(ClosedSagaStore):
         return await asyncio.to_thread(swap)
 
     async def search(
-        self, client: Client, scope: Principal, search: SagaQuery, without: Collection[str] = ()
+        self, client: Client, scope: Scope, search: SagaQuery, without: Collection[str] = ()
     ) -> list[SagaListItem]:
         """Return a page of a user's or a tenant's sagas. The saga ids in ``without`` are skipped."""
         return await self._list_items(client, statements.matching(scope, search, without))
 
     async def lasting(
-        self, scope: Principal, filters: SagaFilters, ended: datetime, saga_id: str, *, limit: int
+        self, scope: Scope, filters: SagaFilters, ended: datetime, saga_id: str, *, limit: int
     ) -> list[EndedSaga]:
         """Return a page of committed and kept sagas, the most recently ended first.
 
@@ -223,7 +224,7 @@ class SagaRecordStore(ClosedSagaStore):
         rows = await self._rows(query.limit(limit))
         return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
 
-    async def list_items_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaListItem]:
+    async def list_items_of(self, client: Client, scope: Scope, saga_ids: Collection[str]) -> list[SagaListItem]:
         """Return the list items of the sagas with these ids that belong to ``scope``, the newest first."""
         if not saga_ids:
             return []
@@ -231,7 +232,9 @@ class SagaRecordStore(ClosedSagaStore):
         # Filter by owner in Python: in SQL, the database would use the owner index instead of the id index.
         query = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
         rows = await self._rows(query)
-        owned = [record for record, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
+        owned = [
+            record for record, tenant, user in rows if Ownership.of(Principal(user=user, tenant=tenant)).may_read(scope)
+        ]
         if not owned:
             return []
         return await self._list_items(client, owned)
@@ -258,7 +261,7 @@ class SagaRecordStore(ClosedSagaStore):
             found |= {saga_id: by_term[matched] for saga_id, matched in rows}
         return found
 
-    async def counts(self, scope: Principal) -> list[SagaCount]:
+    async def counts(self, scope: Scope) -> list[SagaCount]:
         """Count a user's or a tenant's closed sagas by start hour, state and failed tool."""
         rows = await self._rows(statements.counted(scope))
         return [
@@ -391,7 +394,14 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     """Build a closed saga's ``SagaRecordWrite``: its search terms, and its list item, body and claims in envelopes."""
     # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
     queue = saga.task_queue.removesuffix(BATCH_QUEUE)
-    labels = {"thread": saga.thread, "build": saga.build, "queue": queue, "request": saga.request}
+    starter = saga.steps[0].call.started_by or saga.principal
+    labels = {
+        "starter": starter.user or "",
+        "thread": saga.thread,
+        "build": saga.build,
+        "queue": queue,
+        "request": saga.request,
+    }
     contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
     item = SagaListItem(
         **contents.model_dump(),

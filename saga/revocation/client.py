@@ -16,13 +16,15 @@ from temporalio.client import (
 from temporalio.exceptions import TimeoutError as WorkflowTimeout
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.saga.history.runs import describe_workflow, read_closed
-from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.history.owners import ownership_of_saga
+from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
+from countermand.saga.history.temporal_queries import if_found, read_start_input
+from countermand.saga.model.access import DEFAULT_TENANT, Scope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
 from countermand.saga.model.reports import LASTING, UNFINISHED, SagaReport, SagaState
-from countermand.saga.model.types import ANONYMOUS, Principal
+from countermand.saga.model.types import Principal
 from countermand.saga.recovery.saga_reader import read_state
 from countermand.saga.recovery.undo_saga import NotRevocable, RevocationTrigger, revocation, revoke_as, still_running
 from countermand.saga.revocation.job import (
@@ -35,12 +37,12 @@ from countermand.saga.revocation.job import (
     RevocationJobStatus,
     page_id,
 )
+from countermand.saga.revocation.late_records import wait_for_records
 from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
 from countermand.saga.revocation.selection import (
     SelectedSaga,
     Selection,
     SelectionCursor,
-    is_out_of_scope,
     read_page,
     resolved,
     selected_saga,
@@ -49,8 +51,6 @@ from countermand.saga.revocation.selection import (
 ProgressCallback = Callable[[RevocationJobStatus], None]
 
 _SHOWN_SAGAS = 50
-_CLOSING_SAGAS = 20
-"""The most running sagas for which a preview checks whether they are about to close."""
 
 _QUERY_TIMEOUT = timedelta(seconds=5)
 _WORKER_WITHIN = timedelta(seconds=60)
@@ -128,7 +128,7 @@ async def revoke(
     by: str,
     actor: str,
     reason: str,
-    scope: Principal = ANONYMOUS,
+    scope: Scope = DEFAULT_TENANT,
     despite_conflicts: bool = False,
 ) -> SagaReport:
     """Undo a committed saga, with the checks of a job, and wait for the result. A repeat returns the same result.
@@ -139,7 +139,7 @@ async def revoke(
         by: Identifies the request, to recognize a repeated one.
         actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
         reason: The reason, for the audit log.
-        scope: The tenant that has to own the saga; and its user, if one is given.
+        scope: The user who has to have started the saga, or the tenant that it has to belong to.
         despite_conflicts: Undo the steps up to the first conflict, which an operator then keeps or overwrites.
 
     Returns:
@@ -150,15 +150,12 @@ async def revoke(
             or its policy has ``four_eyes``, which needs ``preview_revoke`` and another person's ``confirm_revoke``.
         CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
     """
+    await check_may_revoke(client, saga_id, scope)
     # If the saga has just committed, this waits until it has written its record.
     run = await describe_workflow(client, saga_id)
     # This is read before the record, so that an append which ends in between is not missed.
     append = await _await_retried_append(client, saga_id)
     record = await read_closed(client, saga_id)
-    if is_out_of_scope(run, record, scope):
-        # The error for another's saga must not reveal that it exists.
-        owner = f"user {scope.user!r}" if scope.user else f"tenant {scope.tenant!r}"
-        raise NotRevocable(f"saga {saga_id!r} does not exist for {owner}")
     # The checks need the record, which a saga writes as it closes. In an outage, another workflow does that later.
     if run is not None and run.close_time is None:
         raise still_running(run)
@@ -173,6 +170,17 @@ async def revoke(
         if not despite_conflicts:
             await _check_for_conflicts(client, selected_saga(client, record))
     return await revoke_as(client, saga_id, RevocationTrigger(by=by, actor=actor), reason)
+
+
+async def check_may_revoke(client: Client, saga_id: str, scope: Scope) -> None:
+    """Raise ``NotRevocable`` unless a scope controls a saga. The error does not reveal whether another's exists."""
+    ownership = await ownership_of_saga(client, saga_id)
+    if ownership is not None and ownership.may_control(scope):
+        return
+    if isinstance(scope, Principal):
+        raise NotRevocable(f"saga {saga_id!r} does not exist for user {scope.user!r}, or somebody else has started it")
+    expired = await why_gone(client, saga_id) if ownership is None else None
+    raise NotRevocable(expired or f"saga {saga_id!r} does not exist for tenant {scope.tenant!r}")
 
 
 async def _await_retried_append(client: Client, saga_id: str) -> WorkflowExecutionDescription | None:
@@ -210,34 +218,26 @@ async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
         raise NotRevocable(for_developer(f"nothing of {saga.id} was undone: {steps}", advice))
 
 
-async def start_preview(client: Client, selection: Selection, *, actor: str) -> str:
+async def start_preview(client: Client, selection: Selection, *, actor: str, scope: Scope) -> str:
     """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
-    await _await_records(client, selection)
-    selection = await resolved(client, selection)
-    cursor = SelectionCursor(ended=datetime.now(UTC))
+    selection = await resolved(client, selection.within(scope), scope)
+    await wait_for_records(client, selection)
+    cursor = SelectionCursor()
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
         raise NotRevocable(f"no committed saga is left to revoke ({selection})")
 
-    status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor)
+    owner = scope.user if isinstance(scope, Principal) else None
+    status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)
     given = RevocationJobInput(status=status, cursor=cursor)
     # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
     return status.id
 
 
-async def _await_records(client: Client, selection: Selection) -> None:
-    """Wait for the sagas that have just committed. Otherwise "the last turn" could be the one before."""
-    owner = selection.scope.model_copy(update={"user": selection.user})
-    query = f"WorkflowType = 'ApplicationSaga' AND ExecutionStatus = 'Running' AND {owner_query(owner)}"
-    running = [run.id async for run in client.list_workflows(query, limit=_CLOSING_SAGAS)]
-    # If a saga has committed and is still writing its record, ``describe_workflow`` waits until it has closed.
-    await bounded_gather(lambda saga_id: describe_workflow(client, saga_id), running)
-
-
 async def preview_revoke(
-    client: Client, selection: Selection, *, actor: str, progress: ProgressCallback = lambda _: None
+    client: Client, selection: Selection, *, actor: str, scope: Scope, progress: ProgressCallback = lambda _: None
 ) -> RevocationReport:
     """Show what revoking a selection of sagas would do. It changes nothing, and can be confirmed for a day.
 
@@ -245,13 +245,14 @@ async def preview_revoke(
         client: Connected with ``CountermandPlugin``.
         selection: The sagas.
         actor: Who asks, as the audit log names people (``operator:NAME``, ``customer:NAME``).
+        scope: Limits the selection to what this user has started, or to this tenant.
         progress: Gets the job's status while it previews the sagas.
 
     Raises:
         NotRevocable: No committed saga matches.
         CountermandError: No worker of the sagas' application answers.
     """
-    job_id = await start_preview(client, selection, actor=actor)
+    job_id = await start_preview(client, selection, actor=actor, scope=scope)
     return await follow(client, job_id, progress, as_long_as={JobPhase.PREVIEWING})
 
 
@@ -308,7 +309,7 @@ async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
     while True:
         run = await if_found(handle.describe()) if job_id.startswith(JOB) else None
         if run is None or run.workflow_type != RevocationJob.__name__:
-            raise NotRevocable(f"there is no preview {job_id!r}: it may have expired")
+            raise _no_preview(job_id)
         if run.status is WorkflowExecutionStatus.COMPLETED:
             return await handle.result()
         # The job continues as a new run after each page, so that status is no failure.
@@ -324,6 +325,16 @@ async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
                     f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
                 ) from error
         await asyncio.sleep(_LONGEST_PAUSE)
+
+
+def check_may_control(job: RevocationJobStatus, scope: Scope) -> None:
+    """Raise ``NotRevocable`` for a job outside a scope, in the same words as for one that does not exist."""
+    if not job.ownership.may_control(scope):
+        raise _no_preview(job.id)
+
+
+def _no_preview(job_id: str) -> NotRevocable:
+    return NotRevocable(f"there is no preview {job_id!r}: it may have expired")
 
 
 async def _raise_failure(client: Client, job_id: str) -> None:

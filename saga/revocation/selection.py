@@ -4,16 +4,17 @@ A saga holds its locks until it ends. So of two sagas that have changed one obje
 later change, whichever began first.
 """
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Self
 
 from pydantic import AwareDatetime, Field, JsonValue, SerializerFunctionWrapHandler, model_serializer, model_validator
 from temporalio import activity
-from temporalio.client import Client, WorkflowExecutionDescription
+from temporalio.client import Client
 
+from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import ClosedSaga, describe_workflow, read_closed
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import owner_in
+from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.sizes import truncated
@@ -38,7 +39,8 @@ class Selection(SagaFilters):
 
     Attributes:
         tenant: The tenant whose sagas are chosen.
-        user: The user on whose behalf they ran. Pass the signed-in user, so that they reach only their own sagas.
+        user: The user on whose behalf they ran, also in an operator's batch.
+        started_by: The user who has started them. A request with a user's ``scope`` sets this.
         thread: The ``thread_id`` of a wrapped graph, with or without a checkpointer, or the session of a conversation.
         batch: The id of a batch.
         tool: A tool that they have called.
@@ -46,8 +48,8 @@ class Selection(SagaFilters):
         id: The id of a saga, or of an object that it has made at a provider.
         since: They began at or after this time.
         until: They began before this time.
-        after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must belong to the same
-            tenant and user.
+        after: They began after the saga with this id, such as the turn ``chat-7/t3``. That saga must be in the
+            request's scope.
         last: Only the newest of them that has an effect left. The preview has at most this one saga.
         task_queue: The task queue of their application. ``Countermand.preview_revoke`` sets its own.
 
@@ -86,15 +88,31 @@ class Selection(SagaFilters):
         return ", ".join(parts)
 
     @property
-    def scope(self) -> Principal:
-        """The owner of the sagas."""
-        return Principal(tenant=self.tenant)
+    def scope(self) -> Scope:
+        """For whom the sagas act."""
+        if self.user is None:
+            return TenantScope(tenant=self.tenant)
+        # An operator may search for a name that is no valid account. It then matches no saga.
+        return Principal.model_construct(user=self.user, tenant=self.tenant)
+
+    def within(self, scope: Scope) -> Self:
+        """Narrow it to the sagas that a scope may control. Raises ``NotRevocable`` if it names those of others."""
+        limits: dict[str, str | None] = {"tenant": scope.tenant}
+        if isinstance(scope, Principal):
+            limits["started_by"] = scope.user
+        given = self.model_dump(exclude_unset=True)
+        if any(given.get(name, limit) != limit for name, limit in limits.items()):
+            raise NotRevocable(f"no committed saga is left to revoke ({self})")
+        return self.model_validate(given | limits)
 
 
 class SelectionCursor(FrozenModel):
-    """Where a page begins: after the saga with this id, which has ended at this time."""
+    """Where a page begins: after the saga with this id, which has ended at this time.
 
-    ended: AwareDatetime
+    The first page has no bound. This host's clock may be behind Temporal's, and would then hide the newest saga.
+    """
+
+    ended: AwareDatetime = datetime.max.replace(tzinfo=UTC)
     saga: str = ""
 
 
@@ -133,11 +151,11 @@ class SelectionPage(FrozenModel):
     next: SelectionCursor | None
 
 
-async def resolved(client: Client, selection: Selection) -> Selection:
-    """Turn ``after`` into a time. Raises ``NotRevocable`` if its tenant, or its user, has no such saga."""
+async def resolved(client: Client, selection: Selection, scope: Scope) -> Selection:
+    """Turn ``after`` into a time. Raises ``NotRevocable`` if the scope has no such saga."""
     if selection.after is None:
         return selection
-    began = await _start_time(client, selection.after, selection)
+    began = await _start_time(client, selection.after, scope)
     if began is None:
         raise NotRevocable(f"saga {selection.after!r} does not exist, so nothing comes after it")
 
@@ -148,23 +166,14 @@ async def resolved(client: Client, selection: Selection) -> Selection:
     return selection.model_copy(update={"since": since})
 
 
-async def _start_time(client: Client, saga_id: str, selection: Selection) -> datetime | None:
+async def _start_time(client: Client, saga_id: str, scope: Scope) -> datetime | None:
     """When a saga began: by Temporal, or else by its record. None if neither has it, or it is somebody else's."""
-    run = await describe_workflow(client, saga_id)
-    record = await read_closed(client, saga_id)
-    if is_out_of_scope(run, record, Principal(tenant=selection.tenant, user=selection.user)):
+    if not await may_read_saga(client, saga_id, scope):
         return None
-    if run:
+    if run := await describe_workflow(client, saga_id):
         return run.start_time
+    record = await read_closed(client, saga_id)
     return record.started if record else None
-
-
-def is_out_of_scope(run: WorkflowExecutionDescription | None, record: ClosedSaga | None, scope: Principal) -> bool:
-    """Whether a saga belongs to another tenant than ``scope``; or to another user, if ``scope`` has one."""
-    owner = owner_in(run.typed_search_attributes) if run else None
-    if owner is None and record is not None:
-        owner = record.principal
-    return owner is not None and (owner.tenant != scope.tenant or scope.user not in {None, owner.user})
 
 
 @activity.defn(name=CHOOSE)

@@ -19,7 +19,7 @@ PUBLIC = {
         Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal ProbeResult
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
         ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
-        read_only restorable
+        read_only restorable AccessDenied TenantScope
     """,
     "countermand.agents": """
         BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware SharedState

@@ -46,6 +46,7 @@ from countermand.agents.middleware.ledger_summary import TRANSACTIONS
 from countermand.cache.values import FactConflict, PutFactRequest, SessionFact, SessionFacts
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.reports import SagaReport, is_unresolved
 from countermand.saga.model.serialization import violation
@@ -66,6 +67,7 @@ SHOWN_TURNS = 100
 
 # The types of the errors with which a session refuses a message. ``ChatClient`` raises the exceptions of these names.
 CLOSED = "SessionClosed"
+NOT_OWNER = "AccessDenied"
 BUSY = "SessionBusy"
 KEY_REUSED = "IdempotencyError"
 NOT_EDITABLE = "MessageNotEditable"
@@ -170,6 +172,10 @@ class ChatSession:
 
     @say.validator
     def _check_say(self, message: SendMessageRequest) -> None:
+        # Checked here, because a client's own check would lose a race between two first messages.
+        ownership = Ownership.of(Principal(user=self._start.user, tenant=self._start.tenant))
+        if not ownership.may_control(Principal(user=message.by, tenant=message.tenant)):
+            raise ApplicationError("it belongs to another user: start a new one", type=NOT_OWNER)
         if self._closed or workflow.cancellation_reason() is not None:
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
         earlier_turn = self._turn_by_id.get(message.turn_id)

@@ -50,7 +50,7 @@ from countermand.saga.history.temporal_queries import if_found, initial_state
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
-from countermand.saga.model.ids import HELD, REQUEST
+from countermand.saga.model.ids import HELD
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause, SagaState, undid_nothing
 from countermand.saga.model.tool_descriptor import ToolDescriptor
@@ -559,12 +559,9 @@ def _as_review(decision: ClosedApproval) -> JsonObject:
 
 
 async def start_saga(
-    turn: TurnInput, saga_id: str, *, request: str = ""
+    turn: TurnInput, saga_id: str, *, memo: Mapping[str, object] | None = None
 ) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
-    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id.
-
-    ``request`` is a digest of what was asked, which the saga's record keeps.
-    """
+    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
     return await workflow.start_child_workflow(
         GraphTurn.run,
         turn,
@@ -574,7 +571,7 @@ async def start_saga(
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
         search_attributes=initial_state(saga_id, turn.options, turn.principal),
-        memo={REQUEST: request} if request else None,
+        memo=memo,
     )
 
 

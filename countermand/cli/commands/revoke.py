@@ -41,6 +41,7 @@ from countermand.cli.terminal.console import (
     stdout,
     with_hint,
 )
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.revocation.client import (
@@ -157,7 +158,7 @@ async def revoke(
     async with temporal_client(serve_local_undos(graph)) as client:
         job_id = job or ""
         if selection:
-            job_id = await start_preview(client, selection, actor=actor)
+            job_id = await start_preview(client, selection, actor=actor, scope=TenantScope(tenant=selection.tenant))
         if stop:
             await stop_revoke(client, job_id)
 

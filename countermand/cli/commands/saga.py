@@ -40,6 +40,7 @@ from countermand.runtime.client import load_approver, options_of
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.exception_formatting import as_one_line, counted
 from countermand.saga.model.ids import RECOVER
@@ -52,7 +53,6 @@ from countermand.saga.model.types import (
     JSON_OBJECT,
     CallOutcome,
     JsonObject,
-    Principal,
     ProbeAnswer,
     SagaOptions,
 )
@@ -279,7 +279,7 @@ async def _search(filters: FilterOptions, state: SagaState | None, limit: int, *
     given = filters.given
     tenant = given.pop("tenant", ANONYMOUS.tenant)
     try:
-        scope = Principal.model_validate({"tenant": tenant})
+        scope = TenantScope.model_validate({"tenant": tenant})
         search = SagaQuery.model_validate({**given, "state": state})
     except ValidationError as error:
         raise CommandError(as_one_line(error), USAGE) from error

@@ -15,6 +15,7 @@ from starlette.middleware import Middleware as HttpMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 from typing_extensions import override
 
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import Principal
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.failures import response_to
@@ -78,7 +79,7 @@ def _admitting(app: ASGIApp, access: AccessControl, tenant: str | None) -> ASGIA
             try:
                 access.admit(user, Permission.INSPECT)
                 # If only one tenant is served, a user of another tenant gets a 404.
-                user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
+                user.check(Permission.INSPECT, Ownership.of(Principal(tenant=tenant or user.tenant)), "server")
             except RequestDenied as error:
                 await response_to(error)(scope, receive, send)
                 return

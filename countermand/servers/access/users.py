@@ -19,13 +19,10 @@ from typing import Annotated, Any, NamedTuple, cast
 import yaml
 from cachetools import TTLCache
 from pydantic import Field, TypeAdapter, ValidationError
-from temporalio.client import Client
 
-from countermand.saga.history.runs import describe_workflow, read_closed
-from countermand.saga.history.temporal_queries import owner_in
+from countermand.saga.model.access import Ownership, Scope, TenantScope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.ids import BATCH, BATCH_TYPE, saga_id_of
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.saga.model.user_accounts import has_issuer, issuer_suffix
 
@@ -33,8 +30,6 @@ _DERIVED = "sha256-"
 """The start of an id that is the digest of a name."""
 
 _LONGEST_ID = 64
-
-SESSION_TYPE = "ChatSession"
 
 MESSAGE_COST = 20
 """A message calls a model, and counts as this many requests."""
@@ -136,8 +131,8 @@ class AuthenticatedUser(FrozenModel):
         """Whether the user may read the text of exceptions; a customer gets a plain notice."""
         return Permission.INSPECT in GRANTS[self.role]
 
-    def scope(self, permission: Permission) -> Principal:
-        """Return whose resources a permission covers: the user's own, or the whole tenant's (``user`` is None).
+    def scope(self, permission: Permission) -> Scope:
+        """Return whose resources a permission covers: the user's own, or the whole tenant's.
 
         Raises:
             RequestDenied: The role does not have the permission.
@@ -146,21 +141,20 @@ class AuthenticatedUser(FrozenModel):
         if granted is None:
             roles = " or ".join(role for role in UserRole if permission in GRANTS[role])
             raise RequestDenied(f"the role {self.role} can't do this: it needs the role {roles}")
-        return self.principal if granted is PermissionScope.OWN else Principal(tenant=self.tenant)
+        return self.principal if granted is PermissionScope.OWN else TenantScope(tenant=self.tenant)
 
-    def check(self, permission: Permission, owner: Principal | None, subject: str) -> None:
-        """Check that the user has a permission for a resource of ``owner``. ``subject`` names it in the error.
+    def check(self, permission: Permission, ownership: Ownership | None, subject: str) -> None:
+        """Check that the user has a permission for a resource. ``subject`` names it in the error.
 
         Raises:
-            RequestDenied: The role does not have the permission.
-            NotFound: The resource has no owner, or is outside the user's scope.
+            RequestDenied: The role does not have the permission, or the resource only acts for the user.
+            NotFound: The resource does not exist, or is outside the user's scope.
         """
         scope = self.scope(permission)
-        if owner is None or owner.tenant != scope.tenant:
+        if ownership is None or not ownership.may_read(scope):
             raise NotFound(subject)
-        is_limited_to_own = scope.user is not None
-        if is_limited_to_own and owner.user != scope.user:
-            raise NotFound(subject)
+        if permission is not Permission.VIEW and not ownership.may_control(scope):
+            raise RequestDenied(f"{subject} was started by somebody else: ask an operator")
 
 
 def account_of(issuer: str, claim: str) -> str:
@@ -189,42 +183,6 @@ def _id_of(claim: str, longest: int) -> str:
 def is_id(name: str) -> bool:
     """Whether a name can be an account or a tenant as it is."""
     return bool(re.fullmatch(ID_PATTERN, name))
-
-
-# Who owns a saga, a conversation or a batch. None: it does not exist, or the id is that of something else.
-
-
-async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
-    """Return the principal on whose behalf a saga runs, or None if there is no such saga."""
-    if saga_id_of(saga_id) != saga_id:
-        # The id is that of a saga's helper, such as ``revoke/<saga id>``.
-        return None
-    saga = await describe_workflow(client, saga_id)
-    if saga is None:
-        # Temporal may have deleted the history, while the database still has the record.
-        closed = await read_closed(client, saga_id)
-        return closed.principal if closed else None
-    if saga.workflow_type in {SESSION_TYPE, BATCH_TYPE}:
-        # These have an owner too, but a request about a saga, such as a stop, must not reach them.
-        return None
-    return owner_in(saga.typed_search_attributes)
-
-
-async def owner_of_session(client: Client, session: str) -> Principal | None:
-    """Who sent a conversation's first message."""
-    return await _owner(client, session, SESSION_TYPE)
-
-
-async def owner_of_batch(client: Client, batch: str) -> Principal | None:
-    """Return the principal who started a batch, or None if there is no such batch."""
-    return await _owner(client, f"{BATCH}{batch}", BATCH_TYPE)
-
-
-async def _owner(client: Client, workflow_id: str, workflow_type: str) -> Principal | None:
-    run = await describe_workflow(client, workflow_id)
-    if run is None or run.workflow_type != workflow_type:
-        return None
-    return owner_in(run.typed_search_attributes)
 
 
 # How much each user may ask of one server process.

@@ -12,6 +12,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.toolset_extensions import Simulator
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
@@ -215,7 +216,7 @@ class FaultSwitchInput(FrozenModel):
 def simulator_of(call: RequestContext) -> Simulator:
     """Return the simulator. All tenants share it, so anyone but a default-tenant operator gets ``RequestDenied``."""
     # ``ANONYMOUS`` belongs to the default tenant, and stands for the simulator's owner.
-    call.user.check(Permission.OPERATE, ANONYMOUS, "simulator")
+    call.user.check(Permission.OPERATE, Ownership.of(ANONYMOUS), "simulator")
     if call.site.simulator is None:
         raise NotFound("simulator")
     return call.site.simulator

@@ -13,9 +13,10 @@ from countermand.agents.batch.report import read_failures
 from countermand.agents.batch.snapshot import BatchNotFound, read_snapshot
 from countermand.agents.batch.state import BatchStatus
 from countermand.saga.history.temporal_queries import bounded_gather, owner_query
+from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import BATCH
 from countermand.saga.model.policy import in_major_units
-from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.types import JsonObject
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.views import as_json
 
@@ -25,7 +26,7 @@ RATE_WINDOW = 30.0
 """Seconds over which the number of lines per minute is measured."""
 
 
-async def listed(client: Client, scope: Principal, topic: TopicState) -> None:
+async def listed(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest batches with their status."""
     query = f"WorkflowType = 'BatchWorkflow' AND {owner_query(scope)}"
     newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]

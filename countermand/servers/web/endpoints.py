@@ -12,10 +12,11 @@ from starlette.routing import Route
 from starlette.types import Message
 from typing_extensions import override
 
+from countermand.saga.history.owners import ownership_of_batch, ownership_of_saga, ownership_of_session
 from countermand.saga.idempotency.requests import check_key
-from countermand.saga.model.types import ID_PATTERN, FrozenModel
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 from countermand.servers.access.failures import EXPECTED, response_to
-from countermand.servers.access.users import Permission, RequestDenied, owner_of_batch, owner_of_saga
+from countermand.servers.access.users import Permission, RequestDenied
 from countermand.servers.web.sign_in import user_of
 from countermand.servers.web.site import RequestContext, SiteContext
 
@@ -61,7 +62,14 @@ class SagaRefInput(OwnedResourceInput):
 
     @override
     async def check(self, call: RequestContext, permission: Permission) -> None:
-        call.user.check(permission, await owner_of_saga(call.site.client, self.saga), f"saga {self.saga!r}")
+        call.user.check(permission, await ownership_of_saga(call.site.client, self.saga), f"saga {self.saga!r}")
+        scope = call.user.scope(permission)
+        if permission is Permission.VIEW or not isinstance(scope, Principal):
+            return
+        # A user starts sagas here only by messages. An application's own run for that user may be charging a late fee.
+        conversation = await ownership_of_session(call.site.client, self.saga.partition("/")[0])
+        if conversation is None or not conversation.may_control(scope):
+            raise RequestDenied(f"saga {self.saga!r} is not part of your conversations: ask an operator")
 
 
 class BatchRefInput(OwnedResourceInput):
@@ -71,7 +79,7 @@ class BatchRefInput(OwnedResourceInput):
 
     @override
     async def check(self, call: RequestContext, permission: Permission) -> None:
-        call.user.check(permission, await owner_of_batch(call.site.client, self.batch), f"batch {self.batch!r}")
+        call.user.check(permission, await ownership_of_batch(call.site.client, self.batch), f"batch {self.batch!r}")
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,8 @@ from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 from temporalio.client import Client
 
+from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.types import Principal
 from countermand.saga.records.search import SagaQuery
 from countermand.servers.access.users import NotFound, Permission, RequestDenied
 from countermand.servers.web import actions, batches, inbox, saga_list, sessions
@@ -67,7 +67,7 @@ async def _simulator(call: RequestContext, _permission: Permission, _argument: s
     return TopicSource("simulator", repeated(partial(actions.read_simulator, actions.simulator_of(call))))
 
 
-def _list(read: Callable[[Client, Principal, TopicState], Awaitable[None]]) -> TopicResolver:
+def _list(read: Callable[[Client, Scope, TopicState], Awaitable[None]]) -> TopicResolver:
     """Make the resolver of a topic that is a list: it polls ``read`` for whatever is within the user's scope."""
 
     async def within_scope(call: RequestContext, permission: Permission, _argument: str) -> TopicSource:

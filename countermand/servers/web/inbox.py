@@ -5,16 +5,16 @@ from datetime import timedelta
 from pydantic import JsonValue
 from temporalio.client import Client
 
+from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
+from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.reports import ApprovalRequest
-from countermand.saga.model.types import Principal
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.janitor import janitor_health
 from countermand.saga.recovery.saga_reader import read_residuals
 from countermand.saga.recovery.stuck import read_backlog
-from countermand.servers.access.users import owner_of_saga
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.saga_detail import TurnStartFields
 from countermand.servers.web.views import as_json, referenced_objects
@@ -25,7 +25,7 @@ _RECENT_CONVERSATIONS = 6
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
-async def health(client: Client, _scope: Principal, topic: TopicState) -> None:
+async def health(client: Client, _scope: Scope, topic: TopicState) -> None:
     """Publish the problems that can make the lists incomplete or late. All tenants see them, so they name no saga."""
     problems: list[JsonValue] = []
     if (await janitor_health(client)).problem:
@@ -35,20 +35,25 @@ async def health(client: Client, _scope: Principal, topic: TopicState) -> None:
     topic.put("health", problems)
 
 
-async def approvals(client: Client, scope: Principal, topic: TopicState) -> None:
+async def approvals(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the calls that wait for approval, each with its requester and the results that explain its ids."""
 
     async def describe(request: ApprovalRequest) -> JsonValue:
         saga_id = request.id.rpartition(":")[0]
-        owner = await owner_of_saga(client, saga_id)
+        owner = await ownership_of_saga(client, saga_id)
         referenced: JsonValue = [as_json(view) for view in await referenced_objects(client, saga_id, request.args)]
-        return {**as_json(request), "saga": saga_id, "by": owner.user if owner else None, "subjects": referenced}
+        return {
+            **as_json(request),
+            "saga": saga_id,
+            "by": owner.acts_for.user if owner else None,
+            "subjects": referenced,
+        }
 
     pending = await pending_approvals(client, owner=scope)
     topic.put("approvals", await bounded_gather(describe, pending.requests))
 
 
-async def residuals(client: Client, scope: Principal, topic: TopicState) -> None:
+async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the sagas with effects that could not be undone, and the decisions on them so far."""
     query = f"{owner_query(scope)} AND WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
     names = [execution.id async for execution in client.list_workflows(query, limit=MAX_LISTED)]
@@ -66,7 +71,7 @@ async def residuals(client: Client, scope: Principal, topic: TopicState) -> None
     topic.put("unresponsive", [saga_id for saga_id, report in zip(saga_ids, reports, strict=True) if report is None])
 
 
-async def conversations(client: Client, scope: Principal, topic: TopicState) -> None:
+async def conversations(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest conversations, each with its first message."""
     query = f"WorkflowType = 'ChatSession' AND {owner_query(scope)}"
     started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator
 from pydantic import JsonValue
 from starlette.responses import Response, StreamingResponse
 
+from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import JOB
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.undo_saga import NotRevocable
@@ -47,14 +48,14 @@ async def preview(call: RequestContext, given: Selection) -> JsonValue:
 
     # Whatever the request says, the selection stays within the tenant, and a customer's within one conversation.
     if _is_operator(call):
-        scope = {"user": call.site.access.account_named(given.user)} if given.user else {}
+        filters = {"user": call.site.access.account_named(given.user)} if given.user else {}
     else:
         # ``check_may_revoke`` has judged only this server's graph, so the sagas of other applications are left out.
-        scope = {"user": call.user.name, "task_queue": call.site.template.task_queue}
-        scope["thread"] = await _own_conversation(call, given)
-    selection = given.model_copy(update={"tenant": call.user.tenant, **scope})
+        filters = {"user": call.user.name, "task_queue": call.site.template.task_queue}
+        filters["thread"] = await _own_conversation(call, given)
+    selection = given.model_copy(update={"tenant": call.user.tenant, **filters})
 
-    job_id = await jobs.start_preview(call.site.client, selection, actor=_actor(call))
+    job_id = await jobs.start_preview(call.site.client, selection, actor=_actor(call), scope=_scope(call))
     return {"job": job_id.removeprefix(JOB)}
 
 
@@ -116,18 +117,19 @@ async def _status(call: RequestContext, given: JobRefInput) -> RevocationJobStat
     """Read a job's status. Raises ``NotFound`` unless the user has requested the job, or operates its tenant."""
     try:
         status = await jobs.read_status(call.site.client, f"{JOB}{given.job}")
+        jobs.check_may_control(status, _scope(call))
     except NotRevocable:
         raise NotFound(f"preview {given.job!r}") from None
-    is_of_tenant = status.selection.tenant == call.user.tenant
-    may_read = _is_operator(call) or status.requester == _actor(call)
-    if not (is_of_tenant and may_read):
-        raise NotFound(f"preview {given.job!r}")
     return status
 
 
 async def _lines(call: RequestContext, status: RevocationJobStatus) -> AsyncGenerator[SagaPreview]:
     async for line in jobs.revocation_lines(call.site.client, status):
         yield line if call.user.sees_errors else line.for_customer()
+
+
+def _scope(call: RequestContext) -> Scope:
+    return call.user.scope(Permission.OPERATE if _is_operator(call) else Permission.CHAT)
 
 
 def _is_operator(call: RequestContext) -> bool:

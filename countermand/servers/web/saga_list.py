@@ -11,8 +11,9 @@ from countermand.saga.audit.entries import AuditEntry, VerdictEntry
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, read_keyring
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.receipt_checks import check_leaf
+from countermand.saga.model.access import Scope
 from countermand.saga.model.errors import AuditError
-from countermand.saga.model.types import FrozenModel, JsonObject, Principal
+from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.saga.records.listing import read_overview, search_sagas
 from countermand.saga.records.search import SagaListItem, SagaQuery
 from countermand.servers.access.failures import describe
@@ -37,17 +38,17 @@ def with_account(call: RequestContext, given: SagaQuery) -> SagaQuery:
     return given.model_copy(update={"user": account})
 
 
-async def follow(client: Client, scope: Principal, given: SagaQuery, topic: TopicState, *, with_errors: bool) -> None:
+async def follow(client: Client, scope: Scope, given: SagaQuery, topic: TopicState, *, with_errors: bool) -> None:
     """Publish a page of the list of orders as a live topic."""
     topic.put("sagas", await _page(client, scope, given, with_errors=with_errors))
 
 
-async def overview(client: Client, scope: Principal, topic: TopicState) -> None:
+async def overview(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the numbers for the overview's tiles and charts."""
     topic.put("overview", as_json(await read_overview(client, scope)))
 
 
-async def _page(client: Client, scope: Principal, given: SagaQuery, *, with_errors: bool) -> JsonValue:
+async def _page(client: Client, scope: Scope, given: SagaQuery, *, with_errors: bool) -> JsonValue:
     """Return one page of ``sagas``, and in ``next`` the query parameters of the following page, if there is one."""
     # One more item than is shown, to find out whether another page follows.
     found = await search_sagas(client, scope, given.model_copy(update={"limit": given.limit + 1}))

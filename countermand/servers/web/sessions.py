@@ -22,13 +22,15 @@ from countermand.agents.chat.workflows.chat_session import SHOWN_TURNS
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import NAME, FeedEvent
 from countermand.saga.execution.residuals_workflow import SETTLED
+from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.runs import describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import follow_history
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.reports import LASTING, SagaReport, SagaState
 from countermand.saga.recovery.saga_reader import SagaNotFound
-from countermand.servers.access.users import MESSAGE_COST, AuthenticatedUser, Permission, owner_of_session
+from countermand.servers.access.users import MESSAGE_COST, AuthenticatedUser, Permission
 from countermand.servers.web.live_topics import TopicState
 from countermand.servers.web.saga_detail import follow_saga, read_view
 from countermand.servers.web.site import RequestContext
@@ -248,7 +250,7 @@ async def find(call: RequestContext, name: str, permission: Permission, *, must_
         NotFound: It is the id of a conversation outside the user's scope, or of none although it ``must_exist``.
     """
     session = NAME.validate_python(name)
-    owner = await owner_of_session(call.site.client, session)
+    owner = await ownership_of_session(call.site.client, session)
     # Another user's id is refused even if it is unused: the response must not reveal which conversations they have.
     has_owner_suffix = re.search(r"\.[0-9a-f]{24}$", session) is not None
     is_foreign_id = has_owner_suffix and not session.endswith(_suffix(call.user))
@@ -259,7 +261,7 @@ async def find(call: RequestContext, name: str, permission: Permission, *, must_
         stem = name if len(name) <= _LONGEST_NAME else _digest(name)
         session = stem + _suffix(call.user)
         # A conversation without a message has no workflow yet, and will be this user's.
-        owner = await owner_of_session(call.site.client, session) or call.user.principal
+        owner = await ownership_of_session(call.site.client, session) or Ownership.of(call.user.principal)
     call.user.check(permission, owner, f"conversation {name!r}")
     return session
 

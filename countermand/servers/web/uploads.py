@@ -18,9 +18,11 @@ from countermand.agents.batch.amendments import find_duplicates
 from countermand.agents.batch.batch_file import BatchInvalid, InvalidBatchLine, ParsedBatchFile, read_batch
 from countermand.agents.batch.snapshot import read_start_state
 from countermand.agents.batch.state import BatchSettings
+from countermand.saga.history.owners import ownership_of_batch
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import FrozenModel
-from countermand.servers.access.users import MESSAGE_COST, Permission, owner_of_batch
+from countermand.servers.access.users import MESSAGE_COST, Permission
 from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
@@ -42,7 +44,7 @@ async def check(call: RequestContext, upload: BatchUpload) -> JsonValue:
     batch_id = await _batch_id(call, upload, batch)
     return {
         "batch": batch_id,
-        "known": await owner_of_batch(call.site.client, batch_id) is not None,
+        "known": await ownership_of_batch(call.site.client, batch_id) is not None,
         "lines": len(batch.lines),
         "first": [{"number": line.number, "text": line.text} for line in batch.lines[:_SHOWN]],
         "invalid": len({line.number for line in batch.bad}),
@@ -60,7 +62,7 @@ async def start(call: RequestContext, upload: BatchUpload) -> JsonValue:
     chat = call.site.template
     batch_id = await _batch_id(call, upload, batch)
     # A batch that does not exist yet will be this user's.
-    owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
+    owner = await ownership_of_batch(chat.client, batch_id) or Ownership.of(call.user.principal)
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
     if not key_of(call):

@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, JsonValue
 from temporalio.client import Client
 
 from countermand.agents.messages import WithdrawnTurns
+from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.exception_formatting import without_json
@@ -35,7 +36,6 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, ProbeAnswer
 from countermand.saga.records.search import amount_of
-from countermand.servers.access.users import owner_of_session
 
 _EARLIER_TURNS = 10
 
@@ -309,7 +309,7 @@ async def _earlier_sagas(client: Client, saga_id: str) -> list[str]:
     if found is None:
         return []
     session, kind, turn = found.groups()
-    if not await owner_of_session(client, session):
+    if not await ownership_of_session(client, session):
         # The id only looks like a turn's.
         return []
     earlier_turns = range(int(turn) - 1, 0, -1)[:_EARLIER_TURNS]

@@ -23,6 +23,7 @@ from pydantic import BaseModel
 from redis.asyncio import Redis
 from temporalio.client import Client
 
+from countermand import TenantScope
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.serializer import SafeCheckpointSerializer
@@ -130,7 +131,7 @@ async def test_every_column_of_the_log_and_the_records(temporal_local: Client, t
                 records = SagaRecordStore(lambda: log.engine, log.trusted_keys, timedelta(days=1))
                 for tenant in TENANTS:
                     await records.claimant(client, f"once:refund:{tenant}")
-                    lines = await records.search(client, Principal(tenant=tenant), SagaQuery())
+                    lines = await records.search(client, TenantScope(tenant=tenant), SagaQuery())
                     assert {line.id for line in lines} <= {tenant}, "a tenant reads another's saga"
             return not Trail(tmp_path).verify().ok
         except AuditError:

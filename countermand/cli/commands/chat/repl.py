@@ -62,6 +62,7 @@ from countermand.cli.terminal.console import (
 from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
+from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import (
     ApprovalRequest,
@@ -225,9 +226,10 @@ class ChatTerminal:
         """Preview the undo of the conversation's last committed turn, and run it if the next line confirms it."""
         client = self._chat.client
         actor = f"operator:{local_user()}"
-        selection = Selection(thread=self._chat.session, tenant=self._chat.tenant, last=True)
+        selection = Selection(thread=self._chat.session, last=True)
+        scope = TenantScope(tenant=self._chat.tenant)
         try:
-            found = run_in(self._runner, preview_revoke(client, selection, actor=actor))
+            found = run_in(self._runner, preview_revoke(client, selection, actor=actor, scope=scope))
             self._show_revocation(found, show_undo_preview)
             if not found.to_undo:
                 return NO_EFFECT

@@ -12,6 +12,7 @@ from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
 from temporalio.client import Client
 
+from countermand import TenantScope
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcmCipher
 from countermand.saga.audit.database import SEALED_RECORDS, LogTables, read_log
@@ -34,7 +35,7 @@ from countermand.saga.storage.rekeying import EncryptedColumns
 from tests.support.audit.trails import Trail
 
 NOW = datetime.now(UTC)
-ACME, ADA = Principal(tenant="acme"), Principal(tenant="acme", user="ada")
+ACME, ADA = TenantScope(tenant="acme"), Principal(tenant="acme", user="ada")
 
 
 @pytest.fixture
@@ -156,7 +157,7 @@ async def test_a_record_gets_a_new_key_and_keeps_its_signature(client: Client, l
 
     old, new = os.urandom(32), os.urandom(32)
     records = await records_with(with_keys(old), log, booking("a"))
-    await records_with(client, log, booking("of an unknown key", ACME))
+    await records_with(client, log, booking("of an unknown key", Principal(tenant="acme")))
     columns = EncryptedColumns(log.engine, SEALED_RECORDS)
     with pytest.raises(AuditError, match="needs the key"):
         await records.find(with_keys(new), "a")

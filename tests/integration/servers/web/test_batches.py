@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from countermand import Countermand, Principal
+from countermand import Countermand, TenantScope
 from countermand.agents.batch import client as batches
 from countermand.testing.servers import until
 from tests.support.own_graphs import Desk, simulated_settings
@@ -32,7 +32,7 @@ async def test_a_renamed_file_is_refused_and_only_the_revoked_line_runs_again(
         renamed = await page.post("/api/batches", {"name": "trips-2.csv", "content": TRIPS}, "operator-own")
         assert (renamed.status_code, f"batch {batch} also has 2 lines" in renamed.text) == (409, True)
 
-        await sagas.arevoke(f"{batch}/a", by="grace", reason="a mistake", scope=Principal(tenant=shop.tenant))
+        await sagas.arevoke(f"{batch}/a", by="grace", reason="a mistake", scope=TenantScope(tenant=shop.tenant))
         assert desk.booked == ["flight"]
         retried = await page.post("/api/batches/control", {"batch": batch, "action": "retry_revoked"}, "operator-own")
         retried.raise_for_status()

@@ -9,7 +9,7 @@ from typing import Any
 import httpx2
 import pytest
 
-from countermand import Countermand, Policy, Principal
+from countermand import Countermand, Policy, TenantScope
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.servers import until
@@ -28,7 +28,7 @@ class Agency:
 
     async def waiting(self, rule: str) -> ApprovalRequest:
         async def requests() -> list[ApprovalRequest]:
-            found = await pending_approvals(await self.sagas.client(), owner=Principal(tenant=self.page.tenant))
+            found = await pending_approvals(await self.sagas.client(), owner=TenantScope(tenant=self.page.tenant))
             return [request for request in found.requests if rule in request.rule]
 
         await until(requests)
@@ -76,7 +76,7 @@ async def test_a_customer_answers_their_own_graph_but_not_its_policy_and_sees_a_
         turns = ended_turns(events)
         assert ((await anext(turns))["state"], agency.desk.booked) == ("committed", ["flight"])
 
-        await agency.sagas.arevoke(saga, by="grace", reason="a fraud", scope=Principal(tenant=agency.page.tenant))
+        await agency.sagas.arevoke(saga, by="grace", reason="a fraud", scope=TenantScope(tenant=agency.page.tenant))
         revoked = await anext(turn async for turn in turns if turn["state"] == "compensated")
 
     assert agency.desk.booked == []

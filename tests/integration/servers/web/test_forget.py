@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand import Principal, SagaState
+from countermand import SagaState, TenantScope
 from countermand.agents.batch.lines import load_lines
 from countermand.agents.batch.snapshot import handle_of
 from countermand.agents.chat.session_state import SendMessageRequest, TurnState
@@ -47,7 +47,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     session = order.partition("/")[0]
 
     async def has_asked() -> bool:
-        return bool((await pending_approvals(client, owner=Principal(tenant=shop.tenant))).requests)
+        return bool((await pending_approvals(client, owner=TenantScope(tenant=shop.tenant))).requests)
 
     await until(has_asked)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from countermand import Policy, Principal, SagaState
+from countermand import Policy, SagaState, TenantScope
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.cache.connection import RedisConnection
 from countermand.cache.sql_checkpointer import SqlCheckpointer
@@ -42,7 +42,7 @@ async def test_an_open_order_is_approved_and_stopped(
             turn = await desk.say("trip", f"book_item:{item}", wait=False)
 
             async def requests() -> list[ApprovalRequest]:
-                return (await pending_approvals(client, owner=Principal(tenant=shop.tenant))).requests
+                return (await pending_approvals(client, owner=TenantScope(tenant=shop.tenant))).requests
 
             await until(requests)
             (request,) = await requests()

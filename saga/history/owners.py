@@ -1,0 +1,59 @@
+"""Reads the ``Ownership`` of a saga, a conversation or a batch. None means that there is no such thing.
+
+All three share Temporal's workflow ids with internal workflows. Each function accepts only its own kind, so that a
+request to stop a saga can't reach a conversation, or the workflow that writes a saga's record.
+"""
+
+from temporalio.client import Client
+
+from countermand.saga.history.runs import all_steps, describe_workflow
+from countermand.saga.history.temporal_queries import SAGA_STATE, owner_in
+from countermand.saga.model.access import Ownership, Scope
+from countermand.saga.model.ids import BATCH, BATCH_TYPE, STARTED_BY, saga_id_of
+from countermand.saga.model.types import Principal
+
+SESSION_TYPE = "ChatSession"
+
+_RELAYED_TURN_TYPE = "RelayedTurn"
+"""With ``keep_open``, this workflow stands for one turn of a saga."""
+
+
+async def ownership_of_saga(client: Client, saga_id: str) -> Ownership | None:
+    """Who has started a saga, and for whom."""
+    if saga_id_of(saga_id) != saga_id:
+        # The id is that of a saga's helper, such as ``revoke/<saga id>``.
+        return None
+    run = await describe_workflow(client, saga_id)
+    acts_for = owner_in(run.typed_search_attributes) if run else None
+    if run is None or acts_for is None:
+        # Temporal has deleted the history, or has no search attributes. The steps are in the record or the history.
+        steps = await all_steps(client, saga_id)
+        return Ownership.of(steps[0].call.principal, started_by=steps[0].call.started_by) if steps else None
+
+    if SAGA_STATE not in run.typed_search_attributes and run.workflow_type != _RELAYED_TURN_TYPE:
+        return None
+    return Ownership.of(acts_for, started_by=await run.memo_value(STARTED_BY, None, type_hint=Principal))
+
+
+async def may_read_saga(client: Client, saga_id: str, scope: Scope) -> bool:
+    """Whether a saga exists, and a request with this scope may see it."""
+    ownership = await ownership_of_saga(client, saga_id)
+    return ownership is not None and ownership.may_read(scope)
+
+
+async def ownership_of_session(client: Client, session: str) -> Ownership | None:
+    """Who has sent a conversation's first message."""
+    return await _ownership_of(client, session, SESSION_TYPE)
+
+
+async def ownership_of_batch(client: Client, batch: str) -> Ownership | None:
+    """Who has started a batch."""
+    return await _ownership_of(client, f"{BATCH}{batch}", BATCH_TYPE)
+
+
+async def _ownership_of(client: Client, workflow_id: str, workflow_type: str) -> Ownership | None:
+    run = await describe_workflow(client, workflow_id)
+    if run is None or run.workflow_type != workflow_type:
+        return None
+    owner = owner_in(run.typed_search_attributes)
+    return Ownership.of(owner) if owner else None
