@@ -111,8 +111,8 @@ SYSTEM_TEST = -m pytest -n 4 --dist loadgroup --no-loadscope-reorder --timeout 6
 test-system: system-programs ## the gate's system tests: one for each kind of kill, server and browser flow
 	$(BIN)/python $(SYSTEM_TEST) -m gate tests/system
 
-test-all: system-programs ## every test of the three tiers, as in the nightly run (about an hour)
-	$(BIN)/python $(TEST) tests/integration tests/unit
+test-all: system-programs ## every test of the three tiers on real servers, as in the nightly run (about an hour)
+	$(BIN)/python $(TEST) --real-temporal tests/integration tests/unit
 	$(BIN)/python $(SYSTEM_TEST) tests/system
 
 test-compose: $(DEV) ## compose.yaml with a user's graph, through releases, outages and a restore (needs Docker)

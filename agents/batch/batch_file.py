@@ -23,22 +23,24 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from pathlib import PurePath
-from typing import Annotated, BinaryIO, NoReturn, cast
+from typing import Annotated, BinaryIO, NoReturn, Self, cast
 
-from pydantic import Field, StringConstraints, ValidationError, create_model
+from pydantic import Field, JsonValue, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
 
 from countermand.agents.batch.lines import BatchLine
+from countermand.agents.chat.runtime_context import context_for, converted, settable_fields
 from countermand.agents.chat.served_graph import RESERVED_KEY, ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.allowed_files import uses_file
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.toolset_extensions import BatchRecord, Models
-from countermand.saga.model.types import ID_PATTERN, FrozenModel
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 
 Record = dict[str, object]
 
@@ -166,6 +168,27 @@ class ParsedBatchFile(FrozenModel):
     lines: tuple[BatchLine, ...]
     bad: tuple[InvalidBatchLine, ...]
 
+    def with_valid_contexts(self, graph: ServedGraph, principal: Principal) -> Self:
+        """Return a copy in which the lines whose context does not fit the graph's schema count as bad."""
+        lines: list[BatchLine] = []
+        bad = [*self.bad]
+        for line in self.lines:
+            try:
+                _check_context(line, graph.context_schema, principal)
+            except (TypeError, ValueError) as error:
+                bad.append(InvalidBatchLine(number=line.number, field="context", reason=as_one_line(error)[:300]))
+            else:
+                lines.append(line)
+        bad.sort(key=lambda line: line.number)
+        return self.model_copy(update={"lines": tuple(lines), "bad": tuple(bad)})
+
+
+def _check_context(line: BatchLine, schema: type | None, principal: Principal) -> None:
+    """Build a line's context as LangGraph will, so that the schema's required fields and validators apply."""
+    if schema is not None and line.context:
+        filled = context_for(schema, line.principal_in(principal)) or {}
+        schema(**filled, **converted(schema, line.context))
+
 
 class _LineFields(FrozenModel):
     """The fields that every line may have besides its request."""
@@ -223,9 +246,10 @@ class LineTemplates(FrozenModel):
         for key in self.configurable:
             if RESERVED_KEY.fullmatch(key):
                 raise BatchInvalid(f"the configurable key {key!r} belongs to LangGraph or Countermand: use another")
+        settable = settable_fields(graph.context_schema)
         for field in self.context:
-            if field not in graph.context_fields:
-                known = ", ".join(graph.context_fields) or "none"
+            if field not in settable:
+                known = ", ".join(settable) or "none"
                 raise BatchInvalid(f"a line can't set {field!r} in the context of {graph.name}; it can set: {known}")
 
 
@@ -422,7 +446,7 @@ class _BatchFileParser:
             return False
         return True
 
-    def _values_for_templates(self, number: int, record: Record) -> dict[str, str] | None:
+    def _values_for_templates(self, number: int, record: Record) -> Record | None:
         """The fields that templates name. If a value is missing or ambiguous, record a bad line and return None."""
         if not self._in_templates:
             return {}
@@ -435,9 +459,9 @@ class _BatchFileParser:
             if isinstance(value, dict | list | None) or not str(value).strip():
                 self._refuse(number, field, "the prompt or a template needs a single value for this field")
                 return None
-        return {field: str(values[field]).strip() for field in self._in_templates}
+        return {field: values[field] for field in self._in_templates}
 
-    def _request_in(self, record: Record, values: Mapping[str, str]) -> Record:
+    def _request_in(self, record: Record, values: Record) -> Record:
         """The fields of a line without those that only templates use. A prompt makes the field ``text``."""
         if not self._prompt:
             return {
@@ -481,7 +505,7 @@ class _BatchFileParser:
             return None
         return fields
 
-    def _add_line(self, number: int, fields: _TextLine | _RecordLine, values: Mapping[str, str]) -> None:
+    def _add_line(self, number: int, fields: _TextLine | _RecordLine, values: Record) -> None:
         templates = self._templates
         user = None if templates.user is None else _filled(templates.user, values)
         if user is not None and not re.fullmatch(ID_PATTERN, user):
@@ -489,8 +513,8 @@ class _BatchFileParser:
             return
         # Masked before the id is made from them: the digest of a card number is as sensitive as the number.
         text = masked(fields.as_text())
-        configurable = {key: masked(_filled(each, values)) for key, each in templates.configurable.items()}
-        context = {field: masked(_filled(each, values)) for field, each in templates.context.items()}
+        configurable = {key: _value_of(each, values) for key, each in templates.configurable.items()}
+        context = {field: _value_of(each, values) for field, each in templates.context.items()}
 
         request = json.dumps([text, user, configurable, context], sort_keys=True) if templates.templates else text
         if fields.id is None:
@@ -565,8 +589,17 @@ class _BatchFileParser:
             self._refuse(line.number, "id", f"line {others}{more} has the same id, {line.id!r}, but {problem}")
 
 
-def _filled(template: str, values: Mapping[str, str]) -> str:
-    return _PLACEHOLDER.sub(lambda field: values[_field_name(field[1])], template)
+def _filled(template: str, values: Record) -> str:
+    return _PLACEHOLDER.sub(lambda field: str(values[_field_name(field[1])]).strip(), template)
+
+
+def _value_of(template: str, values: Record) -> JsonValue:
+    """Fill a template, and mask it. One that is just a field keeps a JSON boolean or number, so false stays false."""
+    text = masked(_filled(template, values))
+    field = _PLACEHOLDER.fullmatch(template)
+    value = values[_field_name(field[1])] if field else text
+    # A number that masking has changed is a card's.
+    return value if str(value) == text else text
 
 
 def _header_mismatch(row: list[str], header: list[str]) -> str:

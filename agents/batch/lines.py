@@ -16,7 +16,7 @@ from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 
 from countermand.saga.history.temporal_queries import StoredData, bounded_gather, if_found, read_start_input
-from countermand.saga.model.types import ID_PATTERN, FrozenModel
+from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, Principal
 
 PAGE = "page/"
 """``page/<digest>`` holds a page of a batch."""
@@ -46,8 +46,12 @@ class BatchLine(FrozenModel):
     model: str | None = None
     max_attempts: int | None = None
     user: str | None = Field(default=None, pattern=ID_PATTERN, exclude_if=not_)
-    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
-    context: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    configurable: JsonObject = Field(default={}, exclude_if=not_)
+    context: JsonObject = Field(default={}, exclude_if=not_)
+
+    def principal_in(self, batch: Principal) -> Principal:
+        """For whom the line acts, in a batch that this principal has started."""
+        return batch.model_copy(update={"user": self.user or batch.user})
 
     @property
     def request(self) -> tuple[object, ...]:

@@ -282,7 +282,7 @@ def _turn_for(line: BatchLine, settings: BatchSettings) -> TurnInput:
         graph=settings.graph,
         # Nobody can answer a question: a line of a batch is confirmed in advance.
         confirmed=True,
-        principal=settings.principal.model_copy(update={"user": line.user or settings.principal.user}),
+        principal=line.principal_in(settings.principal),
         configurable=line.configurable,
         context_values=line.context,
         heartbeat_timeout=settings.heartbeat_timeout,

@@ -6,7 +6,7 @@ from datetime import timedelta
 from operator import not_
 from typing import Self, cast
 
-from pydantic import Field
+from pydantic import Field, SkipValidation
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
@@ -34,7 +34,7 @@ class ServedGraph(FrozenModel):
         keep_open: How long uncommitted effects wait for the next message. By default they end with their turn.
         tools: Those of its tools that the workers have to serve.
         takes_model: Whether a turn can choose its model, because its context is a ``TurnContext``.
-        context_fields: The fields of its runtime context that a line of a batch can set.
+        context_schema: The class of its runtime context, against which a batch's lines are checked. It is not stored.
         configurable: Values for each run's ``config["configurable"]``, which may have ``{user}`` and ``{tenant}``.
     """
 
@@ -48,7 +48,7 @@ class ServedGraph(FrozenModel):
     keep_open: timedelta | None = Field(default=None, exclude_if=not_)
     tools: tuple[str, ...] = ()
     takes_model: bool = False
-    context_fields: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    context_schema: SkipValidation[type | None] = Field(default=None, exclude=True)
     configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
 
     def configurable_for(self, principal: Principal) -> dict[str, str]:
@@ -76,7 +76,7 @@ class ServedGraph(FrozenModel):
     @property
     def authority(self) -> object:
         """The settings that can't change during a conversation, so that reusing its id can't bypass a policy."""
-        return self.model_dump(exclude={"lease", "tools", "context_fields"})
+        return self.model_dump(exclude={"lease", "tools"})
 
 
 def queue_of_runs(task_queue: str, graph: str) -> str:

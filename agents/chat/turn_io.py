@@ -108,8 +108,8 @@ class TurnInput(FrozenModel):
     turn: int = Field(default=1, ge=1)
     context: ContextRef | None = None
     confirmed: bool = False
-    configurable: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
-    context_values: dict[str, str] = Field(default_factory=dict[str, str], exclude_if=not_)
+    configurable: JsonObject = Field(default={}, exclude_if=not_)
+    context_values: JsonObject = Field(default={}, exclude_if=not_)
     session_state: SessionPolicyState = Field(default_factory=SessionPolicyState)
     thread: InThread = ThreadState()
     said: int = Field(default=0, exclude_if=lambda said: not said)

@@ -13,13 +13,18 @@ from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.report import BatchLineResult, read_failures, read_line
 from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.state import status_of
+from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import JsonObject, Principal
 
 
 def read_lines(
-    given: Iterable[str | JsonObject] | Path, toolset: Toolset, templates: LineTemplates
+    given: Iterable[str | JsonObject] | Path,
+    toolset: Toolset,
+    templates: LineTemplates,
+    graph: ServedGraph,
+    principal: Principal,
 ) -> Sequence[BatchLine]:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
 
@@ -37,6 +42,7 @@ def read_lines(
         content = "\n".join(map(json.dumps, records)).encode()
 
     batch = read_batch(io.BytesIO(content), toolset, name=name, templates=templates)
+    batch = batch.with_valid_contexts(graph, principal)
     if batch.bad:
         first = batch.bad[0]
         raise BatchInvalid(f"{name}:{first.number}: {first.field}: {first.reason}; nothing was started")

@@ -537,7 +537,7 @@ class Countermand:
         served, chosen_model = self._graph_and_model(graph, model)
         templates = LineTemplates(user=user, configurable=configurable or {}, context=context or {})
         templates.check_for(served)
-        checked = read_lines(lines, self.tools, templates)
+        checked = read_lines(lines, self.tools, templates, served, principal)
         if not served.takes_model and any(line.model for line in checked):
             raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()

@@ -2,6 +2,7 @@
 # pyright: reportUnknownVariableType=false
 """A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
 
+import os
 import uuid
 from collections.abc import Sequence
 from importlib.metadata import version
@@ -20,8 +21,10 @@ from typing_extensions import override
 from countermand import compensable
 from countermand.saga.audit.keys import create_development_key
 from countermand.settings import Settings
+from countermand.testing.servers import new_namespace
 from tests.support.temporal.connection import simulated_host
 
+REAL_TEMPORAL = "TEST_REAL_TEMPORAL"
 NO_REDIS = "redis://127.0.0.1:1"
 GO: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
@@ -36,11 +39,15 @@ def settings_for(client: Client, folder: Path) -> Settings:
 
 
 def simulated_settings(folder: Path) -> Settings:
-    """The settings of an application without a cache, in a new namespace of the simulated server."""
+    """The settings of an application without a cache, in a new namespace of the simulated server.
+
+    With ``pytest --real-temporal``, the namespace is on a real server instead.
+    """
+    host, namespace = new_namespace() if os.environ.get(REAL_TEMPORAL) else (simulated_host(), uuid.uuid4().hex)
     create_development_key(folder)
     return Settings(
-        temporal_host=simulated_host(),
-        namespace=uuid.uuid4().hex,
+        temporal_host=host,
+        namespace=namespace,
         state_folder=folder,
         redis_url=NO_REDIS,
         accept_plain_payloads=True,

@@ -64,6 +64,9 @@ CHROMIUM = Program(
     ),
     "chromium",
 )
+HAPROXY = Program(("haproxy", "/usr/sbin/haproxy"), "haproxy")
+PGBOUNCER = Program(("pgbouncer", "/usr/sbin/pgbouncer"), "pgbouncer")
+FAKETIME = Program(("/usr/lib/*/faketime/libfaketimeMT.so.1",), "libfaketime")
 BUBBLEWRAP = Program(("bwrap",), "bubblewrap")
 QEMU = Program(("qemu-system-x86_64",), "qemu-system-x86")
 BUSYBOX = Program(("busybox",), "busybox-static")
@@ -74,7 +77,13 @@ def install() -> None:
     """Install what is missing and can be installed; name the rest."""
     programs = [INITDB, REDIS, GITEA, ACTIONLINT, CHROMIUM]
     if sys.platform == "linux":
-        programs += [BUBBLEWRAP, *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else [])]
+        programs += [
+            HAPROXY,
+            PGBOUNCER,
+            FAKETIME,
+            BUBBLEWRAP,
+            *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else []),
+        ]
     missing = [program for program in programs if not program.find()]
     conda, apt = os.environ.get("CONDA", ""), shutil.which("apt-get")
     from_conda = [program for program in missing if conda and program.conda_forge]

@@ -35,6 +35,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from typing_extensions import override
 
 from countermand.agents.chat.attachments import AttachmentReader, user_message
+from countermand.agents.chat.runtime_context import context_for, converted
 from countermand.agents.chat.serving.checkpointer import (
     TAKEOVER_DELAY,
     TURN,
@@ -45,7 +46,7 @@ from countermand.agents.chat.serving.checkpointer import (
     last_checkpoint,
 )
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
-from countermand.agents.chat.serving.graph_state import ChatGraph, added_messages, context_for, servable, shown_values
+from countermand.agents.chat.serving.graph_state import ChatGraph, added_messages, servable, shown_values
 from countermand.agents.chat.serving.interrupts import resume_command, waits_at_breakpoint, waits_of
 from countermand.agents.chat.serving.stream_reader import GraphStreamReader
 from countermand.agents.chat.store import EXPIRED, TEXT, ConversationStore
@@ -453,9 +454,10 @@ class _ServedGraphRun:
         # The overloads of ``astream`` don't know the argument ``_wrapping``.
         graph: Any = self._graph
         turn = self._turn
-        context = context_for(self._graph, turn.principal, turn.model, confirmed=turn.confirmed)
+        schema = self._graph.context_schema
+        context = context_for(schema, turn.principal, turn.model, confirmed=turn.confirmed)
         if context is not None:
-            context = {**turn.context_values, **context}
+            context = {**converted(schema, turn.context_values), **context}
         stream_modes = ["values", "updates"]
         if self._turn.session:
             # Only a conversation has a user who reads the tokens as they arrive.

@@ -13,6 +13,7 @@ from langgraph.graph.state import CompiledStateGraph
 from pydantic_core import to_jsonable_python
 from typing_extensions import is_typeddict
 
+from countermand.agents.chat.runtime_context import is_turn_context
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.langgraph.graph_tools import tools_in
 from countermand.agents.langgraph.internals import AnyGraph
@@ -20,12 +21,11 @@ from countermand.agents.langgraph.options import NESTING, OptionNestingRule, Tra
 from countermand.agents.langgraph.transaction.transaction import TransactionFactory
 from countermand.agents.langgraph.wrap import WrapArguments, nested_options, wrap, wrapping_of
 from countermand.agents.messages import MAX_RESULT, as_json, cut_text, from_json, refuse_open_calls
-from countermand.agents.middleware.turn_context import TurnContext
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.serialization import MAX_DEPTH, map_texts, violation, well_formed, well_formed_texts
-from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.types import JsonObject
 
 ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 
@@ -76,39 +76,9 @@ def describe_graph(graph: AnyGraph, name: str, lease: timedelta, served: Collect
         rollback=options.rollback,
         keep_open=options.keep_open,
         tools=tuple(sorted(tools_in(graph).keys() & set(served))),
-        takes_model=takes_turn_context(graph),
-        context_fields=_settable_fields(graph),
+        takes_model=is_turn_context(graph.context_schema),
+        context_schema=graph.context_schema,
     )
-
-
-def _settable_fields(graph: AnyGraph) -> tuple[str, ...]:
-    """The fields of a graph's context schema that ``context_for`` does not fill."""
-    if graph.context_schema is None:
-        return ()
-    filled = context_for(graph, Principal()) or {}
-    return tuple(name for name in get_type_hints(graph.context_schema) if name not in filled)
-
-
-def takes_turn_context(graph: AnyGraph) -> bool:
-    """Whether a run's context can choose the graph's model."""
-    schema: object = graph.context_schema
-    return isinstance(schema, type) and issubclass(schema, TurnContext)
-
-
-def context_for(
-    graph: AnyGraph, principal: Principal, model: str = "", *, confirmed: bool = False
-) -> dict[str, object] | None:
-    """Return the graph's runtime context: those of ``user_id``, ``tenant`` and ``principal`` that its schema has.
-
-    A ``TurnContext`` also gets the turn's model and confirmation. In another schema, these names may mean anything.
-    """
-    if graph.context_schema is None:
-        return None
-    known: dict[str, object] = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
-    if takes_turn_context(graph):
-        known |= {"model": model, "confirmed": confirmed}
-    fields = get_type_hints(graph.context_schema)
-    return {name: value for name, value in known.items() if name in fields}
 
 
 def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessage]:

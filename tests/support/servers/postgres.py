@@ -33,7 +33,7 @@ def postgresql_program(name: str) -> Path:
 
 
 @asynccontextmanager
-async def serve_postgresql() -> AsyncGenerator[int]:
+async def serve_postgresql(*, standby_of: int | None = None) -> AsyncGenerator[int]:
     """Run a server and yield its port. PostgreSQL refuses to run as root, so root starts it as the user nobody."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         folder, programs, other_user = Path(temporary), postgresql_program("initdb").parent, _As()
@@ -54,9 +54,12 @@ async def serve_postgresql() -> AsyncGenerator[int]:
                     stdout=output, stderr=output, cwd=folder, process_group=servers_group(), **other_user,
                 )  # fmt: skip
 
-        initdb = await start("initdb", "-A", "trust", "-U", USER, "--no-locale", "-E", "UTF8", "--no-sync")
-        if await initdb.wait() != 0:
-            pytest.fail(f"initdb failed: {log.read_text()}")
+        if standby_of is None:
+            setup = await start("initdb", "-A", "trust", "-U", USER, "--no-locale", "-E", "UTF8", "--no-sync")
+        else:
+            setup = await start("pg_basebackup", "-d", dsn(standby_of), "-R", "--checkpoint=fast", "--no-sync")
+        if await setup.wait() != 0:
+            pytest.fail(f"the data folder was not created: {log.read_text()}")
         server = await start(
             "postgres", "-h", "127.0.0.1", "-p", str(port), "-F", "-c", "unix_socket_directories="
         )  # fmt: skip

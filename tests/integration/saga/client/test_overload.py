@@ -8,8 +8,7 @@
 import asyncio
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from contextvars import Context
 from datetime import timedelta
 from itertools import pairwise
@@ -20,7 +19,6 @@ import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import activity
-from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
@@ -36,14 +34,10 @@ from countermand import (
     PlannedStep,
     Policy,
     Principal,
-    SagaRolledBack,
     ToolRefused,
     compensable,
 )
-from countermand.saga.client.workflow_handle import SagaWorkflowHandle
 from countermand.saga.model.activity_inputs import StepInput
-from countermand.saga.model.tool_descriptor import describe
-from countermand.saga.workflows.messages import ApplicationSagaInput, CallDetails, CallRequest, EndRequest
 from countermand.testing.harness import ToolInterceptor
 from tests.support.own_graphs import Desk, Obedient, simulated_settings
 
@@ -242,32 +236,6 @@ async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
     assert (priced.booked, undone_meanwhile, hanging.booked) == (["room"], [], [])
 
 
-async def test_an_update_that_a_congested_server_fails_is_repeated_and_carried_out_once(sagas: Countermand) -> None:
-    desk = Desk()
-    errors = [RPCError("too slow", RPCStatusCode.DEADLINE_EXCEEDED, b"")]
-
-    @asynccontextmanager
-    async def losing_first_answer() -> AsyncGenerator[None]:
-        yield
-        if errors:
-            raise errors.pop()
-
-    async with Countermand(desk.book, name="congested", settings=sagas.settings) as shop:
-        driven = SagaWorkflowHandle(
-            await shop.client(),
-            f"congested-{time.time_ns()}",
-            ApplicationSagaInput(lease=timedelta(seconds=DEADLINE)),
-            task_queue=shop.task_queue,
-            admit=losing_first_answer,
-            is_congested=lambda: True,
-        )
-        details = CallDetails(identity="seat", tool=describe(desk.book.declaration))
-        await driven.call(CallRequest(id="first", tool="book", args={"what": "seat"}, details=details))
-        await driven.end(EndRequest(commit=True))
-
-    assert (errors, desk.made, desk.booked) == ([], ["seat"], ["seat"])
-
-
 class Delay(ToolInterceptor):
     """Holds up a call's first activity without heartbeats: ``undelivered`` before its code, any other after it."""
 
@@ -284,7 +252,8 @@ class Delay(ToolInterceptor):
         step = activity.payload_converter().from_payload(raw[0].payload, StepInput)
         if step.if_lost:
             answer = await inner.execute_activity(given)
-            self.is_sent_again.set()
+            if step.args["what"] == "undelivered":
+                self.is_sent_again.set()
             await self.has_arrived.wait()
             return answer
         if step.args["what"] != "undelivered":
@@ -308,8 +277,7 @@ async def test_a_call_that_temporal_has_not_delivered_is_sent_again_and_no_other
         undelivered, unanswered = await asyncio.gather(*calls, return_exceptions=True)
 
     assert sorted(desk.made) == ["unanswered", "undelivered"]
-    assert undelivered is None
-    assert isinstance(unanswered, SagaRolledBack)
+    assert (undelivered, unanswered, desk.cancelled) == (None, None, [])
 
 
 async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) -> None:

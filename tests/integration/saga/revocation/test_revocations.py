@@ -25,6 +25,7 @@ from countermand import (
     Policy,
     Principal,
     Selection,
+    TenantScope,
     ToolRefused,
     compensable,
     irreversible,
@@ -180,8 +181,8 @@ def test_a_saga_that_is_named_by_its_id_is_checked_for_conflicts_too(team: Team)
     assert (report.state, team.titles[0], team.desk.booked) == ("needs_attention", "theirs", [])
 
 
-@pytest.mark.parametrize("scope", [Principal(tenant="other"), Principal(user="mallory")])
-def test_a_saga_that_is_named_by_its_id_has_to_be_in_the_scope(team: Team, scope: Principal) -> None:
+@pytest.mark.parametrize("scope", [TenantScope(tenant="other"), Principal(user="mallory")])
+def test_a_saga_that_is_named_by_its_id_has_to_be_in_the_scope(team: Team, scope: Principal | TenantScope) -> None:
     saga = team.retitle(1, "bad")
 
     with pytest.raises(NotRevocable, match="does not exist for"):

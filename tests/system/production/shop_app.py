@@ -1,0 +1,91 @@
+"""A shop whose tools have neither keys nor probes. Its provider's ledger is a file in the working folder.
+
+``python shop_app.py N`` places N orders through each entry point at once. With ``undo`` in place of N, a customer
+orders twice, and undoes the last order.
+"""
+
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
+from langchain.tools import tool
+
+from countermand import Countermand, Principal, Selection, compensable
+from tests.support.own_graphs import Obedient
+
+AT_ONCE = 8
+
+
+def post(entry: str) -> str:
+    with Path("ledger").open("a") as ledger:
+        ledger.write(f"{entry}\n")
+    return entry
+
+
+@compensable(undo=lambda result: post(f"undo {result}"))
+@tool
+def reserve(what: str) -> str:
+    """Reserve the stock of an order."""
+    return post(f"reserve {what}")
+
+
+@compensable(undo=lambda result: post(f"undo {result}"))
+@tool
+def charge(what: str) -> str:
+    """Charge for an order."""
+    return post(f"charge {what}")
+
+
+def request_for(order: str) -> str:
+    return f"reserve:{order} charge:{order}"
+
+
+sagas = Countermand(name="shop")
+graph: Any = create_agent(Obedient(script=[]), [reserve, charge])
+
+
+async def through_wrap(order: str, user: str | None = None) -> str:
+    agent = sagas.wrap(graph, principal=Principal(user=user or order))
+    report = await sagas.areport(await agent.ainvoke({"messages": [request_for(order)]}))
+    assert report is not None
+    return report.state
+
+
+async def place(orders: list[str], place_one: Callable[[str], Awaitable[str]]) -> list[str]:
+    slots = asyncio.Semaphore(AT_ONCE)
+
+    async def in_slot(order: str) -> str:
+        async with slots:
+            return await place_one(order)
+
+    return await asyncio.gather(*map(in_slot, orders))
+
+
+async def main(count: int) -> None:
+    served = sagas.serve(graph, name="desk")
+
+    async def through_chat(order: str) -> str:
+        turn = await sagas.chat(served, principal=Principal(user=order)).asay(request_for(order))
+        return turn.ending
+
+    wrapped, chatted, lines = await asyncio.gather(
+        place([f"wrap-{number}" for number in range(count)], through_wrap),
+        place([f"chat-{number}" for number in range(count)], through_chat),
+        sagas.arun_batch([request_for(f"batch-{number}") for number in range(count)], graph=served),
+    )
+    sys.stdout.write(" ".join([*wrapped, *chatted, *(line.ending for line in lines)]))
+
+
+async def undo_last_order() -> None:
+    ada = Principal(user="ada")
+    await through_wrap("flight", ada.user)
+    await through_wrap("hotel", ada.user)
+    preview = await sagas.apreview_revoke(Selection(last=True), by="ada", scope=ada)
+    await sagas.aconfirm_revoke(preview.id, by="ada", reason="undo that", scope=ada)
+
+
+if __name__ == "__main__":
+    asyncio.run(undo_last_order() if sys.argv[1] == "undo" else main(int(sys.argv[1])))

@@ -1,0 +1,109 @@
+"""A Temporal server without the operator API, with a rate limit, and with lists that lag."""
+
+import asyncio
+import sqlite3
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand import Countermand, Principal, Selection, Settings
+from countermand.operations import NotRevocable
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import LOG_FILE
+from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.recovery.janitor import JANITOR
+from tests.support.commands import Commands
+from tests.support.own_graphs import GO, NO_REDIS, Desk
+from tests.support.servers.production import managed_temporal, variables_for
+from tests.support.servers.tcp_proxy import TcpProxy
+
+ADA = Principal(user="ada")
+
+
+def application_on(temporal: TcpProxy, folder: Path, desk: Desk) -> Countermand:
+    create_development_key(folder)
+    host = f"127.0.0.1:{temporal.port}"
+    settings = Settings(
+        temporal_host=host, namespace="default", state_folder=folder, redis_url=NO_REDIS, accept_plain_payloads=True
+    )
+    return Countermand(desk.book, name="desk", settings=settings)
+
+
+async def test_setup_and_doctor_name_the_attributes_to_create(tmp_path: Path) -> None:
+    async with managed_temporal(tmp_path, has_attributes=False) as temporal:
+        commands = Commands(tmp_path / "state", variables_for(temporal))
+        setup = await commands.run("admin", "setup")
+        doctor = await commands.run("doctor", "--json")
+
+    names = ", ".join(key.name for key in SEARCH_ATTRIBUTES)
+    assert setup.code != 0
+    assert f"(unauthorized): create {names} with the type Keyword" in " ".join(setup.err.split())
+    assert f"the namespace lacks {names}" in doctor.out
+
+
+async def test_setup_and_doctor_need_no_operator_api_once_the_attributes_exist(tmp_path: Path) -> None:
+    async with managed_temporal(tmp_path) as temporal:
+        commands = Commands(tmp_path / "state", variables_for(temporal))
+        setup = await commands.run("admin", "setup")
+        doctor = await commands.run("doctor", "--json")
+        client = await Client.connect(f"127.0.0.1:{temporal.port}")
+        janitor = await client.get_schedule_handle(JANITOR).describe()
+
+    assert setup.code == 0, setup
+    assert not janitor.schedule.state.paused
+    assert "all are registered" in doctor.out
+
+
+async def test_requests_outlast_a_rate_limit_that_the_sdk_gives_up_on(tmp_path: Path) -> None:
+    desk = Desk()
+    async with (
+        managed_temporal(tmp_path, requests_per_second=20) as temporal,
+        application_on(temporal, tmp_path, desk) as sagas,
+    ):
+        chat = sagas.chat(sagas.serve(desk.agent("book:room"), name="desk"))
+        turn = await chat.asay("go")
+        plain = await Client.connect(f"127.0.0.1:{temporal.port}")
+
+        async def failures_in_a_burst(client: Client) -> set[RPCStatusCode]:
+            requests = [client.get_workflow_handle(turn.saga.id).describe() for _ in range(300)]
+            responses = await asyncio.gather(*requests, return_exceptions=True)
+            return {response.status for response in responses if isinstance(response, RPCError)}
+
+        of_sdk, ours, _ = await asyncio.gather(
+            failures_in_a_burst(plain), failures_in_a_burst(await sagas.client()), chat.asay("again")
+        )
+
+    assert (of_sdk, ours) == ({RPCStatusCode.RESOURCE_EXHAUSTED}, set())
+    assert desk.made == desk.booked == ["room", "room"]
+
+
+@contextmanager
+def database_outage(folder: Path) -> Generator[None]:
+    with closing(sqlite3.connect(folder / LOG_FILE)) as database:
+        database.execute("BEGIN IMMEDIATE")
+        yield
+
+
+async def test_the_last_order_is_not_the_one_before_while_its_record_and_the_lists_lag(tmp_path: Path) -> None:
+    desk = Desk()
+    last = Selection(last=True)
+    async with (
+        managed_temporal(tmp_path, indexed_per_second=2) as temporal,
+        application_on(temporal, tmp_path, desk) as sagas,
+    ):
+        await sagas.wrap(desk.agent("book:flight"), principal=ADA).ainvoke(GO)
+        await sagas.apreview_revoke(last, by="ada", scope=ADA)
+
+        with database_outage(tmp_path):
+            await sagas.wrap(desk.agent("book:hotel"), principal=ADA).ainvoke(GO)
+            with pytest.raises(NotRevocable, match="the last order is not known yet"):
+                await sagas.apreview_revoke(last, by="ada", scope=ADA)
+
+        preview = await sagas.apreview_revoke(last, by="ada", scope=ADA)
+        await sagas.aconfirm_revoke(preview.id, by="ada", reason="undo that", scope=ADA)
+
+    assert desk.booked == ["flight"]
