@@ -599,7 +599,7 @@ def _value_of(template: str, values: Record) -> JsonValue:
     field = _PLACEHOLDER.fullmatch(template)
     value = values[_field_name(field[1])] if field else text
     # A number that masking has changed is a card's.
-    return value if str(value) == text else text
+    return value if isinstance(value, int | float) and str(value) == text else text
 
 
 def _header_mismatch(row: list[str], header: list[str]) -> str:

@@ -35,7 +35,7 @@ from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation.selection import Selection
 
 # In seconds.
-_LAST_ORDER_TIMEOUT = 30
+_LAST_ORDER_TIMEOUT = 60
 _RECORDS_TIMEOUT = 10
 _POLL_INTERVAL = 0.2
 
@@ -53,8 +53,10 @@ async def wait_for_records(client: Client, selection: Selection) -> None:
         return
     try:
         async with asyncio.timeout(_LAST_ORDER_TIMEOUT):
-            await _wait_until_lists_are_current(client)
-            await _wait_for_listed(client, selection)
+            # A list may show a saga as closed, and not yet the retry that it has started. The second round finds that.
+            for _ in range(2):
+                await _wait_until_lists_are_current(client)
+                await _wait_for_listed(client, selection)
     except TimeoutError:
         problem = "the last order is not known yet, so nothing was undone: try again in a minute"
         advice = "the audit log or Temporal's list of workflows is behind: see 'countermand doctor'"

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.agents.chat.serving.graph_state import context_for
+from countermand.agents.chat.runtime_context import context_for
 from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application, default_graph
 from countermand.cli.options.sagas import checked_id, configured_tools, imported_function, local_user
@@ -77,7 +77,7 @@ async def check(
         sagas, loaded, name = choose_application(chosen)
         if loaded is None:
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
-        context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
+        context = context_for(loaded.context_schema, Principal(user=checked_id("--user", user or local_user())))
         # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
         run = partial(acheck, prepare_graph(loaded, sagas, served=bool(message)), *turns, context=context)
 

@@ -10,7 +10,7 @@ from typing import cast
 from langchain_core.tools import BaseTool
 from langgraph.store.memory import InMemoryStore
 
-from countermand.agents.chat.serving.graph_state import takes_turn_context
+from countermand.agents.chat.runtime_context import is_turn_context
 from countermand.agents.langgraph.graph_tools import handoffs_in
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.wrap import WrapArguments, wrapping_of
@@ -181,7 +181,7 @@ class ReplayRun:
 
     def _recorded_context(self, graph: AnyGraph) -> object:
         context = self._bundle.runs.inputs[0].context
-        if isinstance(context, dict) and takes_turn_context(graph) and not self._options.record:
+        if isinstance(context, dict) and is_turn_context(graph.context_schema) and not self._options.record:
             # Every model is stubbed, so the recorded one needs neither its package nor its script.
             return context | {"model": ""}
         return context

@@ -67,16 +67,20 @@ class Shop:
         return admitted
 
     async def sees(self, caller: str, topic: str, text: str) -> bool:
-        async with self.http.stream("GET", "/api/live", params={"topic": topic}, headers=bearer(caller)) as answer:
-            if answer.status_code in {403, 404} or not text:
-                return answer.is_success
-            async for line in answer.aiter_lines():
-                if line.startswith("data: "):
-                    event = json.loads(line.removeprefix("data: "))
-                    assert not (event["key"] == "problem" and event["value"]), event
-                    if event["key"] == topic.partition(":")[0]:
-                        return text in json.dumps(event["value"])
-        raise AssertionError(f"{topic} has no events")
+        return await sees(self.http, caller, topic, text)
+
+
+async def sees(http: httpx2.AsyncClient, caller: str, topic: str, text: str) -> bool:
+    async with http.stream("GET", "/api/live", params={"topic": topic}, headers=bearer(caller)) as answer:
+        if answer.status_code in {403, 404} or not text:
+            return answer.is_success
+        async for line in answer.aiter_lines():
+            if line.startswith("data: "):
+                event = json.loads(line.removeprefix("data: "))
+                assert not (event["key"] == "problem" and event["value"]), event
+                if event["key"] == topic.partition(":")[0]:
+                    return text in json.dumps(event["value"])
+    raise AssertionError(f"{topic} has no events")
 
 
 @pytest.fixture
