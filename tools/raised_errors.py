@@ -83,7 +83,6 @@ _ADVISE_SINGLE_WRITE = (
     "If the tool sends only one request that writes, and its client does not repeat it, declare "
     "Guarantees(single_write=True)"
 )
-_ADVISE_WINDOW = "To have such a call resent sooner, declare Guarantees(late_calls_within=...)"
 _ADVISE_KEY_OR_PROBE = "To resolve such a call without a person, declare a probe, or take an idempotency_key"
 
 
@@ -136,26 +135,17 @@ class ToolErrorClassifier:
         error = self._unwrap(raised)
         if self.is_read or isinstance(error, CountermandError):
             return ""
-        waits_for_default_window = self.has_probe and self.guarantees.late_calls_within is None
-        could_be_resent_sooner = waits_for_default_window and not self.guarantees.idempotent
-        if could_be_resent_sooner and self._is_transient(raised):
-            return _ADVISE_WINDOW
         if _is_rate_limit(error) or was_never_sent(error, self.already_handled):
             # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was rejected.
             if not self.guarantees.idempotent and not is_of_read_request(error):
                 return _ADVISE_SINGLE_WRITE
         elif kind := self.type_to_declare(raised):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
-            refusal = f"If {_full_name(kind)} always means that nothing happened, {change}"
-            # An error that we don't recognize may be transient all the same, such as that of a locked database.
-            return f"{refusal}. {_ADVISE_WINDOW}" if could_be_resent_sooner else refusal
+            return f"If {_full_name(kind)} always means that nothing happened, {change}"
         if self.guarantees.idempotent or self.has_probe:
             # The saga can already resolve an unknown outcome by itself.
             return ""
         return _ADVISE_KEY_OR_PROBE
-
-    def _is_transient(self, raised: BaseException) -> bool:
-        return classify(raised, self.already_handled).is_transient
 
     def _unwrap(self, raised: BaseException) -> BaseException:
         """Find the error to classify: the first one in the chain of causes that is more than a wrapper."""

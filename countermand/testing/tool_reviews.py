@@ -200,9 +200,6 @@ class ToolReviewer:
         if self.needs_sets:
             yield "# The fields that the call sets, with their new values as read= shows them."
             yield f"sets=lambda {', '.join(self.first.args)}: {{...}},"
-        if not tool.repeatable and tool.guarantees.late_calls_within is None:
-            yield "# How late can a request still take effect? A lost one is resent after that time."
-            yield "guarantees=Guarantees(late_calls_within=timedelta(seconds=...)),"
         if self.needs_checkpointer:
             yield "# Its approval fails a run of invoke(). Give the graph a checkpointer, or lift the approval."
             yield 'approval="never",'

@@ -22,8 +22,8 @@ api = httpx.Client(
     timeout=30,
 )
 
-# No proxy in front of this server holds a request back. Without this, a lost request is watched for five minutes.
-DIRECT = Guarantees(late_calls_within=timedelta(seconds=2))
+# Only for a server on this machine. Over a network, remove it: TCP can deliver a request two minutes late.
+ON_LOOPBACK = Guarantees(late_calls_within=timedelta(seconds=2))
 
 
 def get(path: str) -> Json | None:
@@ -52,7 +52,9 @@ def write_issue(repo: str, number: int, value: Json) -> None:
     send("PATCH", f"{repo}/issues/{number}", **value)
 
 
-updates_issue = restorable(read=read_issue, write=write_issue, fields=["title", "body", "state"], guarantees=DIRECT)
+updates_issue = restorable(
+    read=read_issue, write=write_issue, fields=["title", "body", "state"], guarantees=ON_LOOPBACK
+)
 
 
 @updates_issue
@@ -77,7 +79,7 @@ def write_labels(repo: str, number: int, value: Json) -> None:
     send("PUT", f"{repo}/issues/{number}/labels", **value)
 
 
-@restorable(read=read_labels, write=write_labels, guarantees=DIRECT)
+@restorable(read=read_labels, write=write_labels, guarantees=ON_LOOPBACK)
 def set_labels(repo: str, number: int, labels: list[str]) -> None:
     """Replace the labels of an issue."""
     send("PUT", f"{repo}/issues/{number}/labels", labels=labels)
@@ -98,7 +100,7 @@ def delete_access(repo: str, user: str) -> None:
     send("DELETE", f"{repo}/collaborators/{user}")
 
 
-@restorable(read=read_access, write=write_access, delete=delete_access, fields=["permission"], guarantees=DIRECT)
+@restorable(read=read_access, write=write_access, delete=delete_access, fields=["permission"], guarantees=ON_LOOPBACK)
 def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
     """Let a user read or write a repository."""
     send("PUT", f"{repo}/collaborators/{user}", permission=permission)
@@ -139,7 +141,7 @@ def delete_issue(repo: str, result: Json) -> None:
     probe=find_issue,
     read=read_new_issue,
     fields=["title", "body", "state", "labels", "assignees", "comments"],
-    guarantees=DIRECT,
+    guarantees=ON_LOOPBACK,
 )
 def open_issue(repo: str, title: str, call: StepContext) -> Json:
     """Open an issue."""
@@ -161,7 +163,7 @@ def delete_comment(repo: str, result: Json) -> None:
     send("DELETE", f"{repo}/issues/comments/{result['id']}")
 
 
-@compensable(undo=delete_comment, probe=find_comment, read=read_comment, fields=["body"], guarantees=DIRECT)
+@compensable(undo=delete_comment, probe=find_comment, read=read_comment, fields=["body"], guarantees=ON_LOOPBACK)
 def comment(repo: str, number: int, body: str, call: StepContext) -> Json:
     """Comment on an issue."""
     return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(call.key)}")["id"]}

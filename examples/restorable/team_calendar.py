@@ -20,8 +20,8 @@ from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 
 api = httpx.Client(base_url=os.environ["CALDAV_URL"], timeout=30)
 
-# No proxy in front of this server holds a request back. Without this, a lost request is watched for five minutes.
-DIRECT = Guarantees(late_calls_within=timedelta(seconds=2))
+# Only for a server on this machine. Over a network, remove it: TCP can deliver a request two minutes late.
+ON_LOOPBACK = Guarantees(late_calls_within=timedelta(seconds=2))
 
 FIELDS = ("summary", "location", "description", "status")
 
@@ -66,7 +66,7 @@ def put_fields(calendar: str, uid: str, value: dict, version: str | None = None)
     put(calendar, uid, {"ics": document.serialize()}, version or stored.headers["ETag"])
 
 
-updates_event = restorable(read=get_fields, write=put_fields, version="etag", guarantees=DIRECT)
+updates_event = restorable(read=get_fields, write=put_fields, version="etag", guarantees=ON_LOOPBACK)
 
 
 @read_only
@@ -94,7 +94,7 @@ def set_status(calendar: str, uid: str, status: str) -> None:
     put_fields(calendar, uid, {"status": status})
 
 
-@restorable(read=get, write=put, delete=delete, version="etag", guarantees=DIRECT)
+@restorable(read=get, write=put, delete=delete, version="etag", guarantees=ON_LOOPBACK)
 def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None:
     """Create an event."""
     document = vobject.iCalendar()
@@ -104,7 +104,7 @@ def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None
     put(calendar, uid, {"ics": document.serialize()}, None)
 
 
-@restorable(read=get, write=put, deletes=True, version="etag", guarantees=DIRECT)
+@restorable(read=get, write=put, deletes=True, version="etag", guarantees=ON_LOOPBACK)
 def delete_event(calendar: str, uid: str) -> None:
     """Delete an event."""
     api.delete(f"{calendar}/{uid}.ics").raise_for_status()

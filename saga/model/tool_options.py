@@ -61,14 +61,15 @@ class Guarantees:
             probe.
         rejects_late_calls: The provider refuses a call that arrives after its undo, so the saga need not watch for one.
             It needs ``idempotent`` and an undo by key.
-        late_calls_within: How long a request without a response may still take effect, or stay hidden from the probe.
+        late_calls_within: How long a request without a response may take to land and then to show in the probe.
+            Add two minutes for TCP's retransmissions: with less, a network outage can double an effect.
             By default this is five minutes, or the timeout of an attempt if that is longer. Without a key, such a call
             is resent only after this time, and an irreversible one only if you declare it. If the call is undone, the
             saga watches for it this long, and keeps its locks.
 
     Example::
 
-        Guarantees(idempotent=True, late_calls_within=timedelta(minutes=2))
+        Guarantees(idempotent=True, late_calls_within=timedelta(minutes=15))
     """
 
     idempotent: bool = False

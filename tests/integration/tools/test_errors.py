@@ -137,10 +137,10 @@ def test_a_rejection_is_a_refusal_only_if_it_is_declared(client: str, provider: 
     assert "always means that nothing happened, declare refusals=(" in str(undeclared)
 
 
-def test_an_unrecognized_error_of_a_tool_with_a_probe_names_the_option_that_would_resend_its_call() -> None:
+def test_no_error_advises_a_shorter_window_for_late_requests() -> None:
     locked = sqlite3.OperationalError("database is locked")
 
-    assert "late_calls_within" in str(judge(locked, has_probe=True))
+    assert "late_calls_within" not in str(judge(locked, has_probe=True))
     assert "late_calls_within" not in str(judge(locked))
 
 

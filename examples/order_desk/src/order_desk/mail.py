@@ -65,7 +65,7 @@ async def _list_mails() -> list[ListedEffect]:
 @irreversible(
     probe=_find_mail,
     approval="never",
-    # The simulated provider has no gateway that would hold a request for minutes.
+    # The simulated provider is on this machine. Over a network, a request can land minutes late.
     guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
     cost="free",
     monitoring=Monitoring(list_effects=_list_mails),

@@ -17,6 +17,7 @@ from order_desk.world.models.common import ById
 
 ClusterId = Annotated[Identifier, Field(description="The cluster's id, as returned by provision_cluster.")]
 
+# The simulated provider is on this machine. Over a network, a request can land minutes late.
 _GUARANTEES = Guarantees(late_calls_within=timedelta(seconds=10))
 """The simulated provider has no gateway that would hold a request for minutes."""
 
