@@ -66,7 +66,6 @@ CHROMIUM = Program(
 )
 HAPROXY = Program(("haproxy", "/usr/sbin/haproxy"), "haproxy")
 PGBOUNCER = Program(("pgbouncer", "/usr/sbin/pgbouncer"), "pgbouncer")
-FAKETIME = Program(("/usr/lib/*/faketime/libfaketimeMT.so.1",), "libfaketime")
 BUBBLEWRAP = Program(("bwrap",), "bubblewrap")
 QEMU = Program(("qemu-system-x86_64",), "qemu-system-x86")
 BUSYBOX = Program(("busybox",), "busybox-static")
@@ -80,7 +79,6 @@ def install() -> None:
         programs += [
             HAPROXY,
             PGBOUNCER,
-            FAKETIME,
             BUBBLEWRAP,
             *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else []),
         ]

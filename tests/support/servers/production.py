@@ -25,14 +25,16 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.testing.servers import servers_group, until
 from tests.support.commands import Commands
-from tests.support.programs import FAKETIME, HAPROXY, PGBOUNCER
+from tests.support.programs import HAPROXY, PGBOUNCER
 from tests.support.servers.postgres import USER, dsn, serve_postgresql
 from tests.support.servers.redis_servers import RedisServer, free_port, valkey_program
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 
 ROUND_TRIP = 0.02
-CLOCK_SKEW = -90
 """In seconds."""
+
+_ROOT = Path(__file__).parents[3]
+_SKEWED_CLOCK = Path(__file__).with_name("skewed_clock")
 
 _HAPROXY = """
 global
@@ -150,11 +152,7 @@ async def production_profile(folder: Path) -> AsyncGenerator[ProductionProfile]:
                 "COUNTERMAND_AUDIT_DATABASE": database.url(),
                 "COUNTERMAND_AUDIT_SALTS": database.url("salts"),
                 "COUNTERMAND_REDIS_URL": redis.url,
-                "LD_PRELOAD": str(FAKETIME.require()),
-                "FAKETIME": f"{CLOCK_SKEW:+}",
-                "FAKETIME_DONT_FAKE_MONOTONIC": "1",
-                "FAKETIME_FORCE_MONOTONIC_FIX": "0",
-                "NO_FAKE_STAT": "1",
+                "PYTHONPATH": f"{_SKEWED_CLOCK}:{_ROOT}",
             }
             yield ProductionProfile(temporal, database, Commands(state, environment, cold=True))
 

@@ -12,14 +12,12 @@ from countermand.testing.servers import servers_group, until
 from tests.support.commands import Commands
 from tests.support.servers.production import production_profile
 
-ROOT = Path(__file__).parents[3]
-
 
 async def run_shop(commands: Commands, argument: str) -> str:
     shop = await asyncio.create_subprocess_exec(
         *(sys.executable, Path(__file__).with_name("shop_app.py"), argument),
         cwd=commands.folder.parent,
-        env={**commands.variables(), "PYTHONPATH": str(ROOT)},
+        env=commands.variables(),
         stdout=asyncio.subprocess.PIPE,
         process_group=servers_group(),
     )
