@@ -1,11 +1,12 @@
 """A shop whose tools have neither keys nor probes. Its provider's ledger is a file in the working folder.
 
 ``python shop_app.py N`` places N orders through each entry point at once. With ``undo`` in place of N, a customer
-orders twice, and undoes the last order.
+orders twice, and undoes the last order; the program then prints its time.
 """
 
 import asyncio
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -85,6 +86,7 @@ async def undo_last_order() -> None:
     await through_wrap("hotel", ada.user)
     preview = await sagas.apreview_revoke(Selection(last=True), by="ada", scope=ada)
     await sagas.aconfirm_revoke(preview.id, by="ada", reason="undo that", scope=ada)
+    sys.stdout.write(str(time.time()))
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+import time
 from collections import Counter
 from datetime import timedelta
 from itertools import product
@@ -57,6 +58,7 @@ async def test_orders_through_every_entry_point_commit_once_despite_a_failover(t
 
 async def test_the_last_order_is_undone_although_the_clock_is_behind(tmp_path: Path) -> None:
     async with production_profile(tmp_path) as production:
-        await run_shop(production.commands, "undo")
+        its_time = float(await run_shop(production.commands, "undo"))
 
+    assert its_time < time.time() - 80
     assert ledger_in(tmp_path)[4:] == ["undo charge hotel", "undo reserve hotel"]
