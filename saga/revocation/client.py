@@ -19,7 +19,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
 from countermand.saga.history.temporal_queries import if_found, read_start_input
-from countermand.saga.model.access import DEFAULT_TENANT, Scope
+from countermand.saga.model.access import DEFAULT_TENANT, Ownership, Scope
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
@@ -329,7 +329,8 @@ async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
 
 def check_may_control(job: RevocationJobStatus, scope: Scope) -> None:
     """Raise ``NotRevocable`` for a job outside a scope, in the same words as for one that does not exist."""
-    if not job.ownership.may_control(scope):
+    ownership = Ownership.of(Principal(user=job.owner, tenant=job.selection.tenant))
+    if not ownership.may_control(scope):
         raise _no_preview(job.id)
 
 

@@ -27,13 +27,12 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.activity_scheduling import despite_outage, was_not_taken
 from countermand.saga.history.runs import read_closed, read_execution
 from countermand.saga.history.temporal_queries import StoredData, count_workers, read_start_input
-from countermand.saga.model.access import Ownership
 from countermand.saga.model.activity_inputs import REFUSED, PreviewInput, preview_name
 from countermand.saga.model.changed_values import UndoPreview, short_digest
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, MAX_RATE_WAIT, SLOW_HEARTBEAT_TIMEOUT
 from countermand.saga.model.exception_formatting import as_one_line, for_developer, without_detail
 from countermand.saga.model.reports import ResidualStatus, SagaState
-from countermand.saga.model.types import FrozenModel, Principal, Text
+from countermand.saga.model.types import FrozenModel, Text
 from countermand.saga.model.user_accounts import may_be_same_person
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, wait_until
 from countermand.saga.recovery.saga_reader import SagaDetail, read_saga, read_state
@@ -137,11 +136,6 @@ class RevocationJobStatus(FrozenModel):
     done: RevocationTotals = RevocationTotals()
     previewed_pages: int = 0
     reported_pages: int = 0
-
-    @property
-    def ownership(self) -> Ownership:
-        """Who may read, confirm and stop the job."""
-        return Ownership.of(Principal(user=self.owner, tenant=self.selection.tenant))
 
     @property
     def is_working(self) -> bool:

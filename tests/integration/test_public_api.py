@@ -63,7 +63,7 @@ UNEXPORTED = """
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
-    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga
+    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga Unscoped
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

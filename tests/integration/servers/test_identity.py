@@ -14,6 +14,7 @@ from starlette.responses import JSONResponse
 
 from countermand.cli.commands.cluster import token
 from countermand.cli.options.http_server import listen, load_access_control, serve_app, url_of
+from countermand.saga.model.access import Ownership
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.model.user_accounts import issuer_suffix
 from countermand.servers.access.control import AccessControl
@@ -69,10 +70,10 @@ async def test_namesakes_of_different_issuers_do_not_reach_each_others_orders(
 ) -> None:
     user = await access.identify(issued(issuer, {"sub": name, "realm": {"roles": "customer"}}))
 
-    user.check(Permission.VIEW, Principal(user=account_of(issuer, name), tenant="acme"), "order")
+    user.check(Permission.VIEW, Ownership.of(Principal(user=account_of(issuer, name), tenant="acme")), "order")
     for namesake in name, account_of("https://other.example", name):
         with pytest.raises(NotFound):
-            user.check(Permission.VIEW, Principal(user=namesake, tenant="acme"), "order")
+            user.check(Permission.VIEW, Ownership.of(Principal(user=namesake, tenant="acme")), "order")
 
 
 async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(access: AccessControl, issuer: str) -> None:

@@ -61,7 +61,7 @@ def test_a_good_installation_has_no_problem() -> None:
         (
             temporal(missing_attributes=("SagaUser",)),
             "error",
-            "SagaState, SagaTenant, SagaUser or SagaDigest is not registered",
+            "the namespace lacks SagaUser",
             "countermand admin setup",
         ),
         (temporal(retention=timedelta(days=1)), "warning", "kept for 1 days", "--retention 7d -n production"),
