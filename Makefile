@@ -132,10 +132,8 @@ test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \
 	OPENAI_API_KEY=$${OPENAI_API_KEY:-none} $(BIN)/python -m pytest -qs tests/live/orders.py
 
-# Servers of its own, because running ones have a worker without these toolsets.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_APP=order_desk.simulated_accounts:SIMULATED \
-	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat $(UNLESS_OUTCOME)
+	@$(BIN)/countermand chat --graph order_desk.agent_simulated:desk $(UNLESS_OUTCOME)
 
 ##@ Long searches for faults
 

@@ -10,5 +10,4 @@ from countermand.agents.middleware.turn_context import TurnContext as TurnContex
 from countermand.agents.middleware.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
-from countermand.saga.model.toolset_extensions import BatchRecord as BatchRecord
 from countermand.tools.scripts.tool import plan_script_tool as plan_script_tool

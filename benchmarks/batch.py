@@ -35,9 +35,12 @@ from typing_extensions import override
 
 from countermand import SagaState
 from countermand.agents.batch import client as batches
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings
 from countermand.agents.chat.client import ChatClient
+from countermand.agents.chat.served_graph import queue_of_runs
+from countermand.agents.chat.serving.graph_host import HostedGraph
 from countermand.agents.chat.serving.graph_state import describe_graph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.payloads.encryption import load_cipher
@@ -45,14 +48,14 @@ from countermand.runtime.databases import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import READY_PREFIX, EmbeddedServer, ServerPorts, run_servers
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.worker import run_workers
+from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Queues, Settings
-from countermand.tools.loading import load_graph
+from order_desk import agents
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
-from order_desk.toolset import DEMO
+from order_desk.toolset import DEMO, ORDER_DESK
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"
@@ -61,7 +64,7 @@ PLAIN_LINES = 500
 WARM_UP = 10
 CLUSTER_QUOTA = 1_000_000
 AT_END = 3
-DESK = describe_graph(load_graph(DEMO), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+DESK = describe_graph(agents.desk, ORDER_DESK.graph_name, timedelta(seconds=30), DEMO)
 
 
 @dataclass(eq=False)
@@ -99,7 +102,14 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
         ),
         plugins=[LangGraphPlugin(graphs={PLAIN_GRAPH: plain_graph()})],
     )
-    async with providers_at(world_url), run_workers(client, task_queue=QUEUE, queues=queues), plain:
+    plugin_of(client).graphs.add(DESK.name, HostedGraph(agents.desk))
+    batches = queue_of_batches(QUEUE)
+    turn_queues = {"chats": [QUEUE], "batches": [batches], "all": [QUEUE, batches]}[queues]
+    workers = run_workers(client, task_queue=QUEUE, queues=queues)
+    async with providers_at(world_url), workers, plain, AsyncExitStack() as stack:
+        for queue in turn_queues:
+            runs = queue_of_runs(queue, DESK.name)
+            await stack.enter_async_context(graph_worker(client, runs, deployment=None, drain=SHORT_DRAIN))
         # As in ``countermand worker``. The plain graph runs in this process too.
         gc.freeze()
         gc.set_threshold(20_000)

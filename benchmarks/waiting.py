@@ -24,6 +24,7 @@ from keys import create_keys
 from temporalio.client import Client
 
 from countermand import (
+    Countermand,
     CountermandPlugin,
     FrozenModel,
     Pending,
@@ -42,8 +43,8 @@ from countermand.runtime.embedded.servers import EmbeddedServer, ServerPorts, ru
 from countermand.saga import PlannedSaga
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.settings import Settings
-from countermand.tools.loading import load_graph
-from order_desk.toolset import DEMO
+from order_desk import agents
+from order_desk.toolset import DEMO, ORDER_DESK
 
 WAIT = timedelta(days=3)
 ROUNDS = 3
@@ -66,6 +67,7 @@ async def transfer(poll_after: timedelta) -> Transfer | Pending:
 
 
 TOOLSET = Toolset(DEMO, transfer)
+sagas = Countermand(TOOLSET, name="waiting")
 
 
 @dataclass
@@ -84,7 +86,7 @@ class Installation:
     async def order(self) -> float:
         """Place an order in a new chat; returns its seconds."""
         name = uuid.uuid4().hex[:12]
-        desk = describe_graph(load_graph(DEMO), DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+        desk = describe_graph(agents.desk, ORDER_DESK.graph_name, timedelta(seconds=30), DEMO)
         chat = ChatClient(client=self.client, task_queue=self.task_queue, session=name, model="stub", graph=desk)
         text = f"a small environment in eu-west for ada@example.com at h{name}.example.dev"
         began = perf_counter()
@@ -182,7 +184,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     folders = filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
-    os.environ.update(COUNTERMAND_APP="waiting:TOOLSET", PYTHONPATH=os.pathsep.join(folders))
+    os.environ.update(COUNTERMAND_APP="waiting:sagas", PYTHONPATH=os.pathsep.join(folders))
     figures = asyncio.run(measure(200, 5) if options.quick else measure(2000, 25))
     print(json.dumps(figures, indent=None if options.json else 2))
 

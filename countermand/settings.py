@@ -252,7 +252,7 @@ def _confined(given: dict[str, object]) -> dict[str, object]:
 
 def _one_name(app: str) -> str:
     if "," in app:
-        raise ValueError("name one object; combine several toolsets with Toolset(first, second)")
+        raise ValueError("name one object: a graph or a Countermand")
     return app
 
 
@@ -336,8 +336,8 @@ class Settings(BaseSettings):
     )
     app: Annotated[str, AfterValidator(_one_name)] = Field(
         default="",
-        description="The application that commands use: a graph (`app:agent`, or its name in `langgraph.json`), "
-        "a `Countermand` or a `Toolset`.",
+        description="The application that commands use: a graph (`app:agent`, or its name in `langgraph.json`) "
+        "or a `Countermand`.",
     )
     sandbox: SandboxName = Field(
         default="vm",

@@ -99,9 +99,7 @@ def main(application: Path, graph: str) -> None:
         "WEB_PORT": 8720,
     }
     (folder / ".env").write_text("".join(f"{key}='{value}'\n" for key, value in variables.items()), "utf-8")
-    print(
-        f"Created {FOLDER} for {graph or 'your toolset'}. Back it up: without its keys, no stored saga can be undone."
-    )
+    print(f"Created {FOLDER} for {graph or 'the demo'}. Back it up: without its keys, no stored saga can be undone.")
     print(f"Next: cd {FOLDER} && docker compose up --build --wait")
     print("Then open http://localhost:8720, and sign in with the content of secrets/admin_token.")
 

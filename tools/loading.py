@@ -1,30 +1,20 @@
-"""Imports the toolset that commands and the workers of the settings' task queue use.
-
-``COUNTERMAND_APP`` names a graph, a ``Countermand``, or a toolset that has no task queue of its own::
-
-    TOOLS = Toolset(book, cancel, graph="app:agent")    # in app.py
-    COUNTERMAND_APP=app:TOOLS countermand chat
-"""
+"""Imports the tools that commands and the workers of the settings' task queue use."""
 
 import pkgutil
 import sys
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import cast
 
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
 
-if TYPE_CHECKING:  # loading it takes a second
-    from langgraph.pregel import Pregel
-
-
 APP_VARIABLE = "COUNTERMAND_APP"
 
 
 def load_tools(app: str = "") -> Toolset:
-    """Return the built-in tools and those of a toolset or a ``Countermand``, as the commands do.
+    """Return the built-in tools and those of a ``Countermand``, as the commands do.
 
     Args:
         app: As in ``COUNTERMAND_APP``; by default the demo, if it is installed. A graph adds no tools here, because
@@ -38,7 +28,7 @@ def load_tools(app: str = "") -> Toolset:
         return Toolset(BUILTIN)
     # Only the user's own setting may refer to a module in the current folder.
     named = import_named(name, APP_VARIABLE if app else "the demo", local=bool(app))
-    toolset = _toolset_of(named)
+    toolset = cast("Toolset", named) if name == default_toolset() else _toolset_of(named)
     if toolset is None:
         return Toolset(BUILTIN)
     # ``declared`` includes the tools of ``add`` and ``wrap``, for which a worker needs activities too.
@@ -71,19 +61,8 @@ def may_have_toolset(app: str) -> bool:
 
 def _toolset_of(named: object) -> Toolset | None:
     # A ``Countermand`` has its toolset in ``tools``.
-    toolset = getattr(named, "tools", named)
+    toolset = getattr(named, "tools", None)
     return toolset if isinstance(toolset, Toolset) else None
-
-
-def load_graph(tools: Toolset) -> "Pregel[Any, Any, Any, Any]":
-    """Import the graph that a toolset names. Raises ``CountermandError`` if it names none, or if that fails."""
-    if tools.graph is None:
-        raise CountermandError("no loaded toolset has a graph: name one")
-    graph: Any = import_named(tools.graph, "a toolset")
-    # Only a compiled graph has this method. Its class is not imported here, because that import is slow.
-    if not hasattr(graph, "get_subgraphs"):
-        raise ToolDeclarationError(f"a toolset names {tools.graph!r} as its graph, which is not a compiled graph")
-    return graph
 
 
 def import_named(name: str, source: str, *, local: bool = True) -> object:

@@ -9,7 +9,7 @@ never guesses. An error in one line yields an ``InvalidBatchLine``, and parsing 
 
 A problem that makes the other lines unclear too, such as a stray quote, raises ``BatchInvalid``.
 
-A line gives its request in one of three ways: as ``text``; in the fields that the application's toolset defines in its
+A line gives its request in one of three ways: as ``text``; in the fields that the demo defines in its
 ``BatchRecord``; or in any fields, from which the user's prompt (``Refund order {order_id}``) makes the text.
 """
 
@@ -21,7 +21,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import PurePath
 from typing import Annotated, BinaryIO, NoReturn, cast
 
@@ -34,10 +34,10 @@ from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.allowed_files import uses_file
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name
+from countermand.saga.model.demo import BatchRecord, demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.toolset_extensions import BatchRecord, Models
 from countermand.saga.model.types import ID_PATTERN, FrozenModel
 
 Record = dict[str, object]
@@ -185,11 +185,11 @@ class _TextLine(_LineFields):
 
 
 class _RecordLine(_LineFields, BatchRecord):
-    """A line that gives its request in the fields of the toolset's record."""
+    """A line that gives its request in the fields of the demo's record."""
 
 
 def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
-    """Create the model of a line that has the fields of a toolset's record, and those that every line may have."""
+    """Create the model of a line that has the fields of the demo's record, and those that every line may have."""
     # pydantic types the result as its last base.
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
@@ -245,7 +245,7 @@ def read_batch(
 
     Args:
         source: The file.
-        toolset: Has the models that a line may name, and perhaps a record with the fields of a line.
+        toolset: The application's tools. With the demo's, a line may have the fields of its record.
         name: The file's name.
         encoding: Its encoding, unless it begins with a byte order mark.
         prompt: A template for each request, as in ``Refund order {order_id}``. Only the ``id`` field stays special.
@@ -321,11 +321,12 @@ class _BatchFileParser:
         # The fields that the prompt or another template names.
         placeholders = _PLACEHOLDER.findall("\n".join([prompt or "", *templates.templates]))
         self._in_templates = [_field_name(field) for field in placeholders]
-        self._record_line = _record_line(toolset.batch_record) if toolset.batch_record else _TextLine
+        record = demo_of(toolset).batch_record
+        self._record_line = _record_line(record) if record else _TextLine
         # The fields that a line may have if there is no prompt, each listed once.
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
-        # The check may call a toolset's model factory, and thousands of lines may name the same model.
-        self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=toolset.models))
+        # The check may read a script, and thousands of lines may name the same model.
+        self._check_model = lru_cache(maxsize=256)(_check_model)
         self._lines: list[BatchLine] = []
         self._bad: list[InvalidBatchLine] = []
         # The numbers of the lines that give no id, and how often each request has occurred among them.
@@ -465,7 +466,7 @@ class _BatchFileParser:
 
     def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
         """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
-        # A line may be free text even if the toolset defines a record.
+        # A line may be free text even if the demo defines a record.
         line_type = _TextLine if "text" in record else self._record_line
         try:
             fields = line_type.model_validate(record, strict=strict)
@@ -643,7 +644,7 @@ def _delimiter_of(text: str, name: str) -> str:
 def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
     """Reword one of pydantic's errors for the person who wrote the file."""
     if error["type"] == "extra_forbidden":
-        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the toolset's record.
+        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the demo's record.
         return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
         return "missing: give this field, or the whole request as text"
@@ -655,8 +656,8 @@ def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> st
     return message + quoted_value if len(quoted_value) <= MAX_QUOTED else message
 
 
-def _check_model(name: str, models: Models) -> None:
+def _check_model(name: str) -> None:
     """Check the model that a line names. A batch may come from anyone, so it must not make a worker read files."""
     if uses_file(name):
         raise ModelUnavailable(f"{name.partition(':')[0]} models use files: name them with --model, not in a batch")
-    check_model_name(name, models)
+    check_model_name(name)

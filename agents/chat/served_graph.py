@@ -26,7 +26,7 @@ class ServedGraph(FrozenModel):
     Attributes:
         name: The graph's name.
         lease: How long a call whose worker has died waits for another one.
-        task_queue: The task queue of its application. None for the graph of a toolset, which every worker has.
+        task_queue: The task queue of its application. None for the demo's graph, which the settings' workers serve.
         run_queue: Where its runs are made, if not on the task queue that is named after the graph.
         policy: The limits and approvals for all its calls.
         replaces_policy: Whether that policy was given in place of the graph's own.

@@ -28,14 +28,13 @@ from countermand.agents.models.allowed_files import script_version
 from countermand.agents.models.clients import configured_window
 from countermand.agents.models.failures import is_overflow, is_temporary
 from countermand.agents.models.finish_reasons import FinishReason, finish_of
-from countermand.agents.models.resolve import resolve_model
+from countermand.agents.models.resolve import load_model
 from countermand.agents.models.scripted import OfflineModel
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.reports import CauseKind, RollbackCause
 from countermand.saga.model.toolset import bound
-from countermand.saga.model.toolset_extensions import Models
 from countermand.tools.adapters.saga_tool import current_scope
 
 CONFIRMED = "The user has confirmed in advance."
@@ -124,18 +123,12 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             raise SagaFailed(_cause_of(error)) from error
 
     def _model_named(self, name: str) -> BaseChatModel:
-        """The model with a name: one of the application's toolsets, a script, or a provider's."""
-        scope = current_scope()
-        models: Models = scope.transaction.engine.tools.models if isinstance(scope, CallScope) else {}
-        provider, _, _ = name.partition(":")
-        if provider in models:
-            # A toolset's model belongs to one application, so it stays out of this cache, which knows only names.
-            return resolve_model(name, models)
+        """The model with a name: a registered one, a script, or a provider's."""
         # A script that has changed on disk is read again.
         version = (name, script_version(name))
         with self._clients_lock:
             if version not in self._clients:
-                self._clients[version] = resolve_model(name, models)
+                self._clients[version] = load_model(name)
             return self._clients[version]
 
 

@@ -1,18 +1,24 @@
 """The names of chat models, and what a name requires: a file, a package, an API key.
 
-A name's prefix, before the colon, is ``script``, a provider such as ``openai``, or a key of ``models``. ``models``
-comes from the application's toolset: each value is a model, or a factory that takes the rest of the name.
+A name's prefix, before the colon, is ``script``, a provider such as ``openai``, or one that ``register_model`` has
+added, such as the demo's ``stub``.
 """
 
 import os
 import re
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.saga.model.toolset_extensions import Models
+
+if TYPE_CHECKING:  # loading it takes a second
+    from langchain_core.language_models import BaseChatModel
+
+FACTORIES: "dict[str, Callable[[str], BaseChatModel]]" = {}
+"""The functions that create the registered models, by prefix."""
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
@@ -32,25 +38,34 @@ _PROVIDERS = {
 }
 
 
-def check_model_name(name: str, models: Models) -> None:
+def register_model(prefix: str, factory: "Callable[[str], BaseChatModel]") -> None:
+    """Let ``--model`` name a stand-in for a real model, in every process that makes this call.
+
+    Args:
+        prefix: The part of the name before the colon.
+        factory: Takes the rest of the name, and returns the model. Raises ``ModelUnavailable`` for an unknown one.
+    """
+    FACTORIES[prefix] = factory
+
+
+def check_model_name(name: str) -> None:
     """Check the form of a model's name, and its script, before anything is started.
 
     Raises:
         ModelUnavailable: The name is invalid; the message lists the valid forms.
     """
     kind, _, rest = name.partition(":")
-    if kind in models:
-        factory = models[kind]
-        if rest and callable(factory):
-            # Only a toolset's factory knows which names it accepts. It raises for any other.
-            factory(rest)
+    if kind in FACTORIES:
+        if rest:
+            # Only the factory knows which names it accepts. It raises for any other.
+            FACTORIES[kind](rest)
     elif kind == "script":
         # This is imported late, because the base class of all models takes a second to load.
         from countermand.agents.models.clients import scripted_model  # noqa: PLC0415
 
         scripted_model(name, Path(rest))
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
-        forms = ", ".join([*models, "script:PATH", "provider:model (openai:gpt-5)"])
+        forms = ", ".join([*FACTORIES, "script:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
 
 
@@ -62,14 +77,14 @@ def with_absolute_paths(name: str) -> str:
     return name
 
 
-def check_provider(name: str, models: Models) -> None:
+def check_provider(name: str) -> None:
     """Check that a model's provider exists, and that this process has its package and its key.
 
     Raises:
         ModelUnavailable: The message says what to install, set or correct.
     """
     kind = name.partition(":")[0]
-    if kind == "script" or kind in models:
+    if kind == "script" or kind in FACTORIES:
         return
     if os.environ.get(ALLOW_REQUESTS) == "0":
         raise ModelUnavailable(

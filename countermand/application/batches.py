@@ -23,7 +23,7 @@ def read_lines(
 ) -> Sequence[BatchLine]:
     """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
 
-    The application's ``toolset`` may define the fields that a line has.
+    ``toolset`` is as in ``read_batch``.
     """
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")

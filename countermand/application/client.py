@@ -54,7 +54,6 @@ from countermand.saga.recovery.saga_reader import SagaNotFound
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
 from countermand.tools.adapters.saga_tool import running_undo
-from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
     from countermand.agents.batch.report import BatchLineResult
@@ -399,7 +398,7 @@ class Countermand:
 
     def chat(
         self,
-        graph: ServedGraph | None = None,
+        graph: ServedGraph,
         *,
         model: str | None = None,
         session: str | None = None,
@@ -408,8 +407,8 @@ class Countermand:
         """Begin or continue a conversation, in which each message is a saga.
 
         Args:
-            graph: What ``serve`` has returned; by default the graph of this object's toolset.
-            model: As in ``--model``, for a graph with a ``TurnContext``. A toolset's graph has that of the settings.
+            graph: What ``serve`` has returned.
+            model: As in ``--model``, for a graph with a ``TurnContext``.
             session: The conversation's id; by default a new one. Another tenant, graph or model can't continue it.
             principal: Who is speaking.
 
@@ -425,7 +424,7 @@ class Countermand:
         from countermand.application.conversation import Conversation
         from countermand.runtime.client import options_of
 
-        served, chosen_model = self._graph_and_model(graph, model)
+        chosen_model = self._checked_model(graph, model)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> ChatClient:
@@ -433,7 +432,7 @@ class Countermand:
                 client=await self.client(),
                 task_queue=self.task_queue,
                 session=name,
-                graph=served,
+                graph=graph,
                 model=chosen_model,
                 options=options_of(self.settings),
                 tenant=principal.tenant,
@@ -477,7 +476,7 @@ class Countermand:
         lines: Iterable[str | JsonObject] | Path,
         *,
         idempotency_key: str | None = None,
-        graph: ServedGraph | None = None,
+        graph: ServedGraph,
         model: str | None = None,
         concurrency: int = 32,
         stop_after_failures: int | None = None,
@@ -521,19 +520,19 @@ class Countermand:
         from countermand.application.batches import read_lines, wait_for_results
         from countermand.runtime.client import options_of
 
-        served, chosen_model = self._graph_and_model(graph, model)
+        chosen_model = self._checked_model(graph, model)
         templates = LineTemplates(user=user, configurable=configurable or {}, context=context or {})
-        templates.check_for(served)
+        templates.check_for(graph)
         checked = read_lines(lines, self.tools, templates)
-        if not served.takes_model and any(line.model for line in checked):
-            raise CountermandError(f"the graph {served.name} has its own models: remove the field 'model' of the lines")
+        if not graph.takes_model and any(line.model for line in checked):
+            raise CountermandError(f"the graph {graph.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()
         key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
         batch_id = await batches.batch_of_request(
             client, key, checked, application=self.task_queue, principal=principal
         )
         settings = BatchSettings(
-            graph=served,
+            graph=graph,
             model=chosen_model,
             principal=principal,
             options=options_of(self.settings),
@@ -662,23 +661,19 @@ class Countermand:
     async def __aexit__(self, *_error: object) -> None:
         await asyncio.to_thread(self.close)
 
-    def _graph_and_model(self, graph: ServedGraph | None, model: str | None) -> tuple[ServedGraph, str]:
-        """Fill in the defaults of a chat or a batch, and check its model. No model means the graph's own models."""
+    def _checked_model(self, graph: ServedGraph, model: str | None) -> str:
+        """Check the model of a chat or a batch. No model means the graph's own models."""
         from countermand.agents.models.allowed_files import grant_model
         from countermand.agents.models.names import check_model_name, with_absolute_paths
 
-        if graph is None:
-            graph = self.describe(load_graph(self.tools), name=self.tools.graph_name or "")
-            if graph.takes_model and not model:
-                model = self.settings.model
         if not model:
-            return graph, ""
+            return ""
         if not graph.takes_model:
             raise CountermandError(f"the graph {graph.name} has its own models: omit model=, or give it a TurnContext")
         model = with_absolute_paths(model)
-        check_model_name(model, self.tools.models)
+        check_model_name(model)
         grant_model(model, self.settings.state_folder)  # Lets workers open the file of a model like ``script:PATH``.
-        return graph, model
+        return model
 
     def _begin(self, options: TransactionOptions) -> Transaction:
         if running_undo.get() is not None:

@@ -66,6 +66,7 @@ class WorkerOptions:
         runtime: Temporal's runtime of a dedicated worker, with its log and its metrics.
         metrics: The address at which an application serves its metrics. A worker has a ``runtime`` instead.
         patience: Seconds to keep trying to connect, for a process that may start before Temporal.
+        turn_queues: The task queues for whose turns it runs its graphs, if not only the application's.
         shared_tools: If set, the process also serves these tools on the settings' task queue, where the janitor runs.
     """
 
@@ -75,6 +76,7 @@ class WorkerOptions:
     runtime: Runtime | None = None
     metrics: str | None = None
     patience: float = 0.0
+    turn_queues: tuple[str, ...] = ()
     shared_tools: Toolset | None = None
 
 
@@ -315,7 +317,7 @@ class ApplicationEngine(TransactionEngine):
         drain = timedelta(seconds=self.drain_seconds)
         for name, graph in self._graphs.items():
             plugin_of(client).graphs.add(name, graph)
-            queue = queue_of_runs(self.task_queue, name)
+        for queue in self._run_queues():
             # ``before_exit`` has the function that stops each running worker, under the worker's queue.
             has_worker = queue in self.before_exit
             if not has_worker:
@@ -323,10 +325,13 @@ class ApplicationEngine(TransactionEngine):
                 working = asyncio.create_task(worker.run())
                 self.before_exit[queue] = partial(_stop, worker, working)
 
+    def _run_queues(self) -> list[str]:
+        turn_queues = self._worker_options.turn_queues or (self.task_queue,)
+        return [queue_of_runs(queue, name) for queue in turn_queues for name in self._graphs]
+
     async def _stop_graphs(self) -> None:
         """Stop the graphs' workers, which use the connections of the other workers."""
-        queues = [queue_of_runs(self.task_queue, name) for name in self._graphs]
-        stops = [self.before_exit.pop(queue) for queue in queues if queue in self.before_exit]
+        stops = [self.before_exit.pop(queue) for queue in self._run_queues() if queue in self.before_exit]
         await asyncio.gather(*(stop() for stop in stops), return_exceptions=True)
 
 

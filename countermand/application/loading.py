@@ -27,7 +27,8 @@ from countermand.application.langgraph_json import look_up_graph, prepare_curren
 from countermand.application.names import LONGEST_ID, module_at, name_after, task_queue_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.tools.loading import import_named
+from countermand.settings import Settings
+from countermand.tools.loading import APP_VARIABLE, import_named
 
 _CLOSE_WITHIN = 10.0
 """Seconds that an exit waits for a factory's context manager."""
@@ -47,7 +48,7 @@ def load_application(chosen: str, resources: ExitStack) -> tuple[Countermand, Ch
     if ":" in chosen:
         prepare_current_folder()
         target = chosen
-        named_by = "the command"
+        named_by = APP_VARIABLE if chosen == Settings().app else "the command"
     else:
         target = look_up_graph(chosen)
         named_by = "langgraph.json"

@@ -104,7 +104,7 @@ class CountermandPlugin(SimplePlugin):
 
     Attributes:
         conversations: The checkpointer with its cache.
-        graphs: Runs the graph of the tools' toolset, and those that ``Countermand.serve`` adds.
+        graphs: Runs the graphs that ``Countermand.serve`` adds.
         pipeline: Surrounds every attempt of its tools.
 
     Example::

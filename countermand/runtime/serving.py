@@ -98,7 +98,6 @@ async def serving(
             checkpointer=checkpoints,
             cipher=cipher,
         )
-        plugin.graphs.records_runs = settings.record_runs
         plugin.pipeline.rate_limits = rate_limits
         if activities is not None:
             _add_activities(plugin, activities)

@@ -21,7 +21,6 @@ from temporalio.worker import (
 )
 
 from countermand.agents.batch.client import queue_of_batches
-from countermand.agents.chat.served_graph import queue_of_runs
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
@@ -60,7 +59,7 @@ async def run_workers(
         client: Connected with ``CountermandPlugin``.
         task_queue: The queue of chats; the names of the others are derived from it.
         queues: Which queues to serve. A separate process for batches leaves more processor time to chats.
-        build_id: The version of the code and its toolsets; see ``deployment``. None turns worker versioning off.
+        build_id: The version of the code; see ``deployment``. None turns worker versioning off.
         drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
@@ -68,10 +67,8 @@ async def run_workers(
     worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
 
     workers: list[Worker] = []
-    turn_queues: list[str] = []
     if queues in {"all", "chats"}:
         workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES))
-        turn_queues.append(task_queue)
     if queues in {"all", "batches"}:
         batch_worker = worker_for(
             task_queue=batches,
@@ -80,11 +77,6 @@ async def run_workers(
             takeover_after=BATCH_TAKEOVER,
         )
         workers.append(batch_worker)
-        turn_queues.append(batches)
-    if graph := tools_of(client).graph_name:
-        # The loaded tools name a graph of their own, as the demo's do. Every worker with these tools serves that graph.
-        run_queues = [queue_of_runs(queue, graph) for queue in turn_queues]
-        workers += [graph_worker(client, queue, deployment=deployment, drain=drain) for queue in run_queues]
 
     # The plugin enters these two for each of its workers. But a graph's worker has no plugin.
     async with tools_of(client).connected(), plugin_of(client).graphs.hosting(client), AsyncExitStack() as stack:

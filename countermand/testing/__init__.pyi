@@ -1,3 +1,4 @@
+from countermand.agents.models.names import register_model as register_model
 from countermand.agents.models.resolve import load_model as load_model
 from countermand.agents.models.scripted import OfflineModel as OfflineModel
 from countermand.agents.models.scripted import ScriptCall as ScriptCall
@@ -5,8 +6,10 @@ from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptExpectation as ScriptExpectation
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
-from countermand.saga.model.toolset_extensions import FaultSwitch as FaultSwitch
-from countermand.saga.model.toolset_extensions import SimulatorState as SimulatorState
+from countermand.saga.model.demo import BatchRecord as BatchRecord
+from countermand.saga.model.demo import Demo as Demo
+from countermand.saga.model.demo import FaultSwitch as FaultSwitch
+from countermand.saga.model.demo import SimulatorState as SimulatorState
 from countermand.testing.fault_check import CheckFailed as CheckFailed
 from countermand.testing.fault_check import acheck as acheck
 from countermand.testing.fault_check import check as check

@@ -18,7 +18,7 @@ spec:
       metadata: &queue
         endpoint: temporal-frontend.temporal:7233
         namespace: production-transactions
-        # For Countermand(name="shop"). Toolsets use agent-saga-queue and agent-saga-queue-batch.
+        # For Countermand(name="shop"). The demo uses agent-saga-queue and agent-saga-queue-batch.
         taskQueue: agent-saga-queue-app-shop
         # The first queue's name, with dashes for dots, and the build id of your image: update it with each release.
         workerDeploymentName: agent-saga-queue-app-shop

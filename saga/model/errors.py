@@ -12,7 +12,7 @@
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── IdempotencyError             use a new key for a new request; nothing was done
-    ├── ToolMissing                  load the toolset of a tool that a graph or a history names
+    ├── ToolMissing                  load the application of a tool that a graph or a history names
     ├── IncompatibleRelease          resume the run on a release that has its nodes and tools; nothing was done
     ├── NothingToResume              check the thread's id and its checkpointer; nothing was done
     ├── AnswerConflict               another answer to the interrupt came first; nothing was done
@@ -234,7 +234,7 @@ class ToolMissing(CountermandError):
     def __init__(self, *names: str) -> None:
         named = ", ".join(map(repr, sorted(names)))
         super().__init__(
-            f"unknown tool {named}: load the toolset that declares it, by COUNTERMAND_APP=<module:attribute>, "
+            f"unknown tool {named}: load the application that declares it, by COUNTERMAND_APP=<module:attribute>, "
             "for the worker and for this command"
         )
         self.names = names

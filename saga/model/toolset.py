@@ -1,7 +1,6 @@
-"""``Toolset``: the tools of one application, and the connections that they need."""
+"""``Toolset``: a collection of tools, and the connections that they need."""
 
-import re
-from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar, cast
@@ -13,7 +12,6 @@ from typing_extensions import override
 from countermand.saga.model.activity_inputs import undo_activity_name
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
 from countermand.saga.model.tool_spec import DeclaredTool, ToolSpec
-from countermand.saga.model.toolset_extensions import BatchRecord, Models, Simulator
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
@@ -45,21 +43,14 @@ class Toolset(Mapping[str, ToolSpec]):
     """A set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
 
     Args:
-        members: Tools, and other toolsets to include. An option that is not given here comes from those toolsets.
+        members: Tools, and other toolsets to include.
         lifespan: Opens and closes what the tools need, such as a connection pool. Workers run inside it, and so do
             the commands that call tools directly. The tools see the context variables that it sets.
         recorded: Finds further tools that histories name. Their steps can be undone, but no workflow can call them.
         registered: Returns the tools that an application has registered since; they are members too.
-        graph: The wrapped graph that answers unless a command names another, as ``module:attribute``. Every worker
-            that loads the toolset serves it, and imports it for its first turn.
-        batch_record: The fields of a batch's line; without one, lines are free text.
-        models: Configured chat models by name (``--model``), or factories by the part of a name before the colon.
-        examples: What a user may say to the graph; shown at the beginning of a chat.
-        simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
-            that URL, or None if these tools use others.
 
     Raises:
-        ToolDeclarationError: A member is not a tool, or two tools, undos or models have the same name.
+        ToolDeclarationError: A member is not a tool, or two tools or undos have the same name.
 
     Example::
 
@@ -73,19 +64,7 @@ class Toolset(Mapping[str, ToolSpec]):
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], ToolSpec | None] | None = None,
         registered: Callable[[], Mapping[str, DeclaredTool]] | None = None,
-        graph: str | None = None,
-        batch_record: type[BatchRecord] | None = None,
-        models: Models | None = None,
-        examples: tuple[str, ...] = (),
-        simulator: Callable[[Collection[str], str], Simulator | None] | None = None,
     ) -> None:
-        if graph is not None and not _is_import_name(graph):
-            raise ToolDeclarationError(f"graph is {graph!r:.60}: name it as module:attribute, such as 'app:agent'")
-        self.graph: str | None = graph
-        self.models: Models = models or {}
-        self.batch_record: type[BatchRecord] | None = batch_record
-        self.examples: tuple[str, ...] = examples
-        self._simulator: Callable[[Collection[str], str], Simulator | None] | None = simulator
         self._finders = [recorded] if recorded else []
         self._registries = [registered] if registered else []
         self._tools: dict[str, ToolSpec] = {}
@@ -118,37 +97,12 @@ class Toolset(Mapping[str, ToolSpec]):
             raise ToolDeclarationError(f"two different tools are named {tool.name!r}: rename one, or leave it out")
 
     def _include(self, other: "Toolset") -> None:
-        """Add another toolset's tools and models, and take from it the options that this one does not have yet."""
+        """Add another toolset's tools and lifespans."""
         self._lifespans += other._lifespans  # noqa: SLF001 - of the same class
         self._finders += other._finders  # noqa: SLF001
         self._registries += other._registries  # noqa: SLF001
         for declared in other._declared.values():  # noqa: SLF001
             self._add(declared)
-
-        for name, model in other.models.items():
-            if name in self.models and self.models[name] != model:
-                raise ToolDeclarationError(
-                    f"two different models are named {name!r}: rename one, or load only one toolset"
-                )
-        self.models = {**self.models, **other.models}
-        if self.graph is None:
-            self.graph = other.graph
-            # Examples are about a graph, so they come only with it.
-            self.examples = self.examples or other.examples
-        self.batch_record = self.batch_record or other.batch_record
-        self._simulator = self._simulator or other._simulator  # noqa: SLF001
-
-    @property
-    def graph_name(self) -> str | None:
-        """The name under which the toolset's graph is served; None if it has no graph."""
-        if self.graph is None:
-            return None
-        # The name has to be a valid id: no colon, and at most 64 characters.
-        return self.graph.replace(":", ".")[-64:]
-
-    def simulator_for(self, tools: Collection[str], url: str) -> Simulator | None:
-        """The controls of the providers that these tools use, if they are simulated."""
-        return self._simulator(tools, url) if self._simulator else None
 
     @property
     def declared(self) -> list[Any]:
@@ -207,11 +161,6 @@ class Toolset(Mapping[str, ToolSpec]):
     @override
     def __len__(self) -> int:
         return len(self._members())
-
-
-def _is_import_name(value: object) -> bool:
-    """Whether a value is a text of the form ``module:attribute``, and not, say, the graph itself."""
-    return type(value) is str and re.fullmatch(r"[\w.]+:[\w.]+", value, re.ASCII) is not None
 
 
 def _by_former_name(tools: Mapping[str, ToolSpec]) -> dict[str, ToolSpec]:

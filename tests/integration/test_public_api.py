@@ -22,7 +22,7 @@ PUBLIC = {
         read_only restorable
     """,
     "countermand.agents": """
-        BatchRecord LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware SharedState
+        LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware SharedState
         TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
@@ -51,6 +51,7 @@ PUBLIC = {
     """,
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
+        BatchRecord Demo register_model
         SimulatorState acheck check isolated load_model simulator_url temporal_local
         temporal_skipping until
     """,
@@ -58,7 +59,7 @@ PUBLIC = {
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 UNEXPORTED = """
-    ApprovalRequest CallOutcome ChatModel CheckReport Conversation DeclaredTool EffectOptions
+    ApprovalRequest CallOutcome CheckReport Conversation DeclaredTool EffectOptions
     ExpectedOutcome FaultOutcome FaultTrial JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool

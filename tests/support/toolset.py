@@ -1,9 +1,10 @@
 """The tools that the tests' workers serve: the demo's, and those of ``tests.support``."""
 
 from countermand.saga.model.toolset import Toolset
+from countermand.testing import register_model
 from countermand.tools.builtin.toolset import BUILTIN
 from order_desk.toolset import DEMO
-from tests.support.models import cashier
+from tests.support.models.cashier import Cashier
 from tests.support.providers import (
     account_payments,
     bulky_tools,
@@ -16,13 +17,12 @@ from tests.support.providers import (
 SHARED = Toolset(
     BUILTIN,
     DEMO,
-    cashier.MODELS,
     account_payments.TOOLS,
     bulky_tools.TOOLS,
     custom_toolset.TOOLS,
     faulty_tools.TOOLS,
     row_tools.TOOLS,
     unfenced_tools.TOOLS,
-    graph="tests.support.models.desks:PARTIAL_ORDERS",
-    examples=DEMO.examples,
 )
+
+register_model("cashier", lambda _persona: Cashier())

@@ -1,6 +1,6 @@
 """``GraphHost``: the graphs that the workers of a process run, and the activity that runs them.
 
-A toolset may name a graph. Each ``CountermandPlugin`` has one ``GraphHost``.
+Each ``CountermandPlugin`` has one ``GraphHost``.
 """
 
 import asyncio
@@ -28,7 +28,6 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import AttemptPipeline
-from countermand.tools.loading import load_graph
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_runner import GraphRunner
@@ -54,11 +53,10 @@ class HostedGraph:
 
 
 class GraphHost:
-    """Runs the graph of a toolset, and the graphs that are added to it.
+    """Runs the graphs that are added to it.
 
     Attributes:
         prices: Replace the list prices of models.
-        records_runs: Whether runs are recorded, for ``replay record``.
     """
 
     def __init__(
@@ -70,7 +68,6 @@ class GraphHost:
         pipeline: AttemptPipeline,
     ) -> None:
         self.prices = prices
-        self.records_runs = False
         self._toolset = toolset
         self._conversations = conversations
         self._feed = feed
@@ -106,33 +103,25 @@ class GraphHost:
         """Run a graph for a turn, until it ends or has to wait."""
         async with heartbeats(sparse=given.turn.session is None):
             try:
-                runner = await self._runner(given.turn.graph.name, given.turn.graph.lease)
+                runner = self._runner(given.turn.graph.name, given.turn.graph.lease)
             except CountermandError as error:
                 raise ApplicationError(str(error), non_retryable=True) from error
             return await runner.run(given)
 
-    async def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
-        """Return the runner of a graph. The first turn that needs the graph loads it and starts the runner."""
+    def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
+        """Return the runner of a graph. The first turn that needs the graph starts the runner."""
         workers = self._workers
         if workers is None:
             # This error is not final, so the turn starts another run, on another worker.
             raise ApplicationError("the worker is stopping")
-        async with workers.loading:
-            if name not in self._added:
-                await self._load_from_toolset(name)
-            hosted = self._added[name]
-            # Runners are not kept by name, because ``add`` can give the name to another graph.
-            graph_id = id(hosted.graph)
-            if graph_id not in workers.runners:
-                workers.runners[graph_id] = self._start_runner(workers, hosted, lease)
-            return workers.runners[graph_id]
-
-    async def _load_from_toolset(self, name: str) -> None:
-        if name != self._toolset.graph_name:
-            raise CountermandError(f"the worker does not have the graph {name}: load its toolset there too")
-        # This is done late, because importing LangChain's agents takes a second, and most workers never need them.
-        graph = await asyncio.to_thread(load_graph, self._toolset)
-        self.add(name, HostedGraph(graph))
+        if name not in self._added:
+            raise CountermandError(f"the worker does not have the graph {name}: serve it there too")
+        hosted = self._added[name]
+        # Runners are not kept by name, because ``add`` can give the name to another graph.
+        graph_id = id(hosted.graph)
+        if graph_id not in workers.runners:
+            workers.runners[graph_id] = self._start_runner(workers, hosted, lease)
+        return workers.runners[graph_id]
 
     def _start_runner(self, workers: "_SharedWorkerState", hosted: HostedGraph, lease: timedelta) -> "GraphRunner":
         from countermand.agents.chat.serving.graph_runner import GraphRunner  # noqa: PLC0415 - slow, unless a graph is loaded
@@ -142,8 +131,7 @@ class GraphHost:
 
     def _default_begin(self, workers: "_SharedWorkerState", lease: timedelta) -> "TransactionFactory":
         """Return the function that begins transactions for a graph that belongs to no ``Countermand``."""
-        from countermand.agents.langgraph.transaction.run_recorder import RunRecorder  # noqa: PLC0415 - as above
-        from countermand.agents.langgraph.transaction.transaction import Transaction  # noqa: PLC0415
+        from countermand.agents.langgraph.transaction.transaction import Transaction  # noqa: PLC0415 - as above
 
         if workers.engine is None:
             workers.engine = _WorkerEngine(workers.client, self._toolset, workers.context)
@@ -153,10 +141,7 @@ class GraphHost:
         engine.checkpoints = self._conversations.checkpointer
 
         def begin(options: "TransactionOptions") -> Transaction:
-            transaction = Transaction(engine, options, lease=lease, resume_within=lease)
-            if self.records_runs:
-                transaction.recorder = RunRecorder()
-            return transaction
+            return Transaction(engine, options, lease=lease, resume_within=lease)
 
         return begin
 
@@ -197,7 +182,6 @@ class _SharedWorkerState:
     Attributes:
         count: How many workers are running.
         runners: The runner of each graph, by the graph's ``id``.
-        loading: Held while a graph is loaded, so that concurrent turns don't start two runners for it.
     """
 
     client: Client
@@ -205,7 +189,6 @@ class _SharedWorkerState:
     count: int = 0
     engine: _WorkerEngine | None = None
     runners: "dict[int, GraphRunner]" = field(default_factory=lambda: {})  # noqa: PIE807 - typed
-    loading: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def close(self) -> None:
         if self.engine is not None:

@@ -186,7 +186,7 @@ def transaction_of(turn: TurnInput) -> ApplicationSagaInput:
     """Return the options with which a turn's saga starts."""
     return ApplicationSagaInput(
         lease=turn.graph.lease,
-        # A toolset's graph is named by its import path, whose last part is the agent's name in the audit log.
+        # A command names a graph by its import path, whose last part is the agent's name in the audit log.
         agent=turn.graph.name.rpartition(".")[2] or None,
         session=turn.session,
         policy=turn.graph.policy,

@@ -156,7 +156,7 @@ async def _prepare(client: Client, task_queue: str) -> SetupResult:
 async def check(*, json_output: Json = False) -> int:
     """List what this build could not undo: tools that it lacks, and recorded values that it would read differently.
 
-    Run it where the new build and its toolsets are installed. If COUNTERMAND_APP names an application, as in
+    Run it where the new build and its tools are installed. If COUNTERMAND_APP names an application, as in
     shop:sagas, it checks only their sagas. The exit code is 4 if it finds a step.
 
     Example: countermand upgrade check
@@ -293,11 +293,9 @@ class _TargetWorkers:
 def _queues_to_check(settings: Settings) -> list[str]:
     """Return the task queues whose sagas this build must be able to undo. An empty list means all queues.
 
-    An application's sagas run only on its own queues. But the settings may name a plain toolset, which has no queue of
-    its own, or name nothing. ``own_queues`` then includes the settings' queue, and any saga may need these tools.
+    An application's sagas run only on its own queues. If the settings name none, any saga may need these tools.
     """
-    queues = own_queues(settings)
-    return [] if settings.task_queue in queues else queues
+    return own_queues(settings) if settings.app else []
 
 
 # ``countermand admin restore``: declare that a backup was restored, and hold what was under way in it.

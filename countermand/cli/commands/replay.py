@@ -23,9 +23,9 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.runtime.databases import open_checkpoints
+from countermand.saga.model.demo import demo_of
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.recovery.saga_reader import read_saga
-from countermand.settings import Settings
 from countermand.testing.replay.bundle import CONTAINS, ReplayBundle, load_bundle, make_bundle
 from countermand.testing.replay.generated_test import NOT_TESTED, source_of_test
 from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
@@ -63,9 +63,9 @@ async def record(
     chosen = _graph_named(graph)
     if chosen is None:
         raise CommandError("name the graph that ran the saga, as in --graph app:agent", USAGE)
-    is_graph_of_toolset = not (graph or default_graph())
-    # A toolset's graph, such as the demo's, runs on the settings' workers, whichever application wraps it.
-    sagas = application_of_settings() if is_graph_of_toolset else choose_application(chosen).sagas
+    is_demo = not (graph or default_graph())
+    # The demo's graph runs on the settings' workers, whichever application wraps it.
+    sagas = application_of_settings() if is_demo else choose_application(chosen).sagas
 
     bundle = await _bundle_of(sagas, saga_id, chosen)
     await asyncio.to_thread(bundle.save, file)
@@ -77,7 +77,7 @@ async def record(
 
 def _graph_named(graph: str | None) -> str | None:
     """The graph of ``--graph``, or else the one that ``chat`` would use."""
-    return graph or default_graph() or load_tools(Settings().app).graph
+    return graph or default_graph() or demo_of(load_tools()).graph or None
 
 
 def _new_test(output: Path | None, saga_id: str) -> Path:

@@ -25,6 +25,7 @@ from countermand.runtime.client import connect, load_approver, options_of
 from countermand.runtime.databases import log_location
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
+from countermand.saga.model.demo import demo_of
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser, UserRole
 from countermand.servers.web import PORT
@@ -96,7 +97,7 @@ async def web(
             options=options_of(settings),
             feed=feed,
         )
-        if simulator := selected.tools.simulator_for(served.tools, endpoints.world_url):
+        if simulator := demo_of(selected.tools).simulator(served.tools, endpoints.world_url):
             stack.push_async_callback(simulator.aclose)
         site = SiteContext(
             template=template,

@@ -8,14 +8,15 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.application.client import Countermand
 from countermand.application.engine import WorkerOptions
 from countermand.cli.options.graphs import (
     ApplicationChoice,
-    application_of_settings,
     choose_application,
     default_graph,
+    load_default_application,
 )
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.streams import log_to_stderr
@@ -55,12 +56,7 @@ async def worker(
     if not chosen and not no_project:
         chosen = default_graph()
 
-    if chosen:
-        sagas, served, name = choose_application(chosen)
-    else:
-        sagas = application_of_settings()
-        served = None
-        name = ""
+    sagas, served, name = choose_application(chosen) if chosen else load_default_application()
     undoable = _tools_with_undo(sagas)
 
     # On a cluster, also serve the settings' task queue, where the janitor runs. Embedded servers have their own
@@ -89,6 +85,7 @@ async def worker(
         build_id=build_id,
         runtime=create_runtime(metrics=metrics, forward_log=True),
         patience=_CONNECT_TIMEOUT,
+        turn_queues=() if chosen else _turn_queues_of_demo(sagas.task_queue, queues),
         shared_tools=shared_tools,
     )
 
@@ -103,6 +100,12 @@ async def worker(
     return 0
 
 
+def _turn_queues_of_demo(task_queue: str, queues: Queues) -> tuple[str, ...]:
+    """The demo's graph has no task queue of its own, so the lines of a batch stay on the queue of batches."""
+    batches = queue_of_batches(task_queue)
+    return {"chats": (task_queue,), "batches": (batches,), "all": (task_queue, batches)}[queues]
+
+
 def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> None:
     """Refuse a rate for a provider that no served tool names: a misspelled name would leave the provider unlimited."""
     tools = list(sagas.tools.values())
@@ -112,7 +115,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
 
     unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
     if unknown:
-        choices = ", ".join(known) or "those of a toolset in COUNTERMAND_APP"
+        choices = ", ".join(known) or "those of the tools of COUNTERMAND_APP"
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {min(unknown)!r}: choose one of {choices}", USAGE
         )

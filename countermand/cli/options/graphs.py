@@ -3,14 +3,12 @@
 The first of these that is given decides:
 
 1. an option: ``--graph app:agent``;
-2. the setting ``COUNTERMAND_APP``: a graph, a ``Countermand`` or a toolset;
+2. the setting ``COUNTERMAND_APP``: a graph or a ``Countermand``;
 3. ``langgraph.json`` in the current folder;
-4. the demo's toolset, if it is installed.
+4. the demo, if it is installed.
 
-A toolset may include a graph and models.
-
-Every worker serves a toolset's graph. The user's own graph is usually served by the command's own process. The
-sagas of the user's own graph run on its application's task queue, and the others on the settings' queue.
+The user's graph is usually served by the command's own process, on its application's task queue. The demo is the
+application of the settings' queue, so the workers of that queue serve it, and its orders outlive the command.
 """
 
 import shlex
@@ -18,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, NamedTuple, Self, cast
 
 from cyclopts import Parameter
 
@@ -27,13 +25,13 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.models.allowed_files import grant_model
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
-from countermand.application.langgraph_json import prepare_current_folder
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
+from countermand.saga.model.demo import demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
-from countermand.tools.loading import APP_VARIABLE, import_named, is_import_name, load_graph, load_tools
+from countermand.tools.loading import APP_VARIABLE, import_named, load_tools
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_state import ChatGraph
@@ -104,7 +102,7 @@ class SelectedGraph:
         """Return the checked name of the model that is to answer, or "" if the graph uses its own.
 
         ``given`` is the option ``--model``. Without it, the model of the settings applies, but only to a graph on the
-        settings' task queue: a toolset's graph, and not the user's own graph.
+        settings' task queue: the demo's, and not the user's own graph.
 
         Raises:
             CommandError: The graph takes no model, or the model is unknown or unavailable.
@@ -117,16 +115,6 @@ class SelectedGraph:
         is_users_graph = self.task_queue != self.settings.task_queue
         if not self.graph.takes_model or is_users_graph:
             return ""
-
-        # The default model is the demo's. If the demo is not loaded, "unknown model" would puzzle a user who has
-        # never named one.
-        is_default = "model" not in self.settings.model_fields_set
-        if is_default and self.settings.model not in self.tools.models:
-            raise CommandError(
-                f"no model is set, and the loaded toolsets do not have the default one, {self.settings.model!r}: use "
-                "--model or COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
-                USAGE,
-            )
         return self._check_model(self.settings.model, "COUNTERMAND_MODEL")
 
     def check_lines(self, lines: Sequence[BatchLine]) -> tuple[BatchLine, ...]:
@@ -147,7 +135,7 @@ class SelectedGraph:
         return tuple(line.model_copy(update={"model": checked[line.model]}) if line.model else line for line in lines)
 
     def _check_model(self, name: str, source: str) -> str:
-        return check_model(name, self.tools, self.settings, source=source)
+        return check_model(name, self.settings, source=source)
 
 
 def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]:
@@ -164,14 +152,16 @@ def parse_assignments(option: str, assignments: Sequence[str]) -> dict[str, str]
 def load_selected_graph(graph: str | None, *, leave_to_workers: bool = False) -> SelectedGraph:
     """Load the graph that the options name; the caller has to ``start`` it. Raises ``CountermandError``.
 
-    Without a name it is the graph of a toolset, which every worker serves.
+    Without a name it is the demo's, which the workers of the settings serve.
 
     Args:
         graph: The option ``--graph``.
         leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
     """
     chosen = graph or default_graph()
-    sagas, loaded, name = choose_application(chosen) if chosen else _load_graph_of_toolset()
+    sagas, loaded, name = choose_application(chosen) if chosen else load_default_application()
+    if loaded is None and not chosen:
+        raise CommandError("there is no agent: name your graph with --graph app:agent", USAGE)
     if loaded is None:
         source = f"--graph {graph}" if graph else APP_VARIABLE
         raise CommandError(f"{source} is a Countermand: name a graph, as in app:agent", USAGE)
@@ -197,25 +187,15 @@ def default_graph() -> str | None:
     """The graph or the ``Countermand`` of the settings, or else the graph of the project in the current folder."""
     settings = Settings()
     if settings.app:
-        return None if _names_toolset(settings.app) else settings.app
+        return settings.app
     return _PROJECT if Path(_PROJECT).is_file() else None
 
 
 def configured_application(settings: Settings) -> LoadedApplication | None:
-    """Load the graph or the ``Countermand`` that the settings name; None if they name a toolset, or nothing."""
-    if not settings.app or _names_toolset(settings.app):
+    """Load the graph or the ``Countermand`` that the settings name; None if they name nothing."""
+    if not settings.app:
         return None
     return choose_application(settings.app)
-
-
-def _names_toolset(app: str) -> bool:
-    if not is_import_name(app):
-        return False
-    try:
-        prepare_current_folder()
-        return isinstance(import_named(app, APP_VARIABLE), Toolset)
-    except CountermandError as error:
-        raise CommandError(str(error), USAGE) from error
 
 
 def choose_application(name: str) -> LoadedApplication:
@@ -238,13 +218,12 @@ def application_of_settings() -> "Countermand":
     return sagas
 
 
-def _load_graph_of_toolset() -> LoadedApplication:
-    from countermand.agents.chat.serving.graph_state import as_chat_graph  # noqa: PLC0415 - it loads LangChain's agents
-
+def load_default_application() -> LoadedApplication:
+    """The application of the settings, with the demo's graph if it has the demo's tools."""
     sagas = application_of_settings()
-    if sagas.tools.graph_name is None:
-        raise CommandError("there is no agent: name your graph with --graph app:agent", USAGE)
-    return LoadedApplication(sagas, as_chat_graph(load_graph(sagas.tools)), sagas.tools.graph_name)
+    demo = demo_of(sagas.tools)
+    graph = import_named(demo.graph, "the demo", local=False) if demo.graph else None
+    return LoadedApplication(sagas, cast("ChatGraph | None", graph), demo.graph_name)
 
 
 def serve_local_undos(graph: str | None) -> Settings:
@@ -275,12 +254,11 @@ def graph_option(graph: str | None) -> str:
     return f"--graph {shlex.quote(graph)}" if graph else ""
 
 
-def check_model(name: str, tools: Toolset, settings: Settings, *, source: str) -> str:
+def check_model(name: str, settings: Settings, *, source: str) -> str:
     """Check that a model can be used; returns its name with absolute paths, as workers need it.
 
     Args:
         name: The name, with paths relative to the working directory.
-        tools: The toolsets, which may have models of their own.
         settings: Only an embedded worker shares this process's environment, so only for one is the API key checked.
         source: Where the name is from, for the error.
 
@@ -288,9 +266,9 @@ def check_model(name: str, tools: Toolset, settings: Settings, *, source: str) -
         CommandError: The model is unknown or unavailable.
     """
     try:
-        check_model_name(name, tools.models)
+        check_model_name(name)
         if settings.embedded:
-            check_provider(name, tools.models)
+            check_provider(name)
     except ModelUnavailable as error:
         raise CommandError(f"{source}: {error}", USAGE) from error
 

@@ -81,7 +81,7 @@ async def _temporal_unless_running(settings: Settings, stack: AsyncExitStack) ->
 def configured_tools(settings: Settings) -> Toolset:
     """The built-in tools, and those of the application that the settings name."""
     loaded = configured_application(settings)
-    return Toolset(BUILTIN, loaded.sagas.tools) if loaded else load_tools(settings.app)
+    return Toolset(BUILTIN, loaded.sagas.tools) if loaded else load_tools()
 
 
 def own_queues(settings: Settings) -> list[str]:

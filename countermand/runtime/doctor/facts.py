@@ -39,9 +39,10 @@ from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES, count_workers, if_found
+from countermand.saga.model.demo import demo_of
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
-from countermand.saga.model.toolset import Toolset, tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.recovery.backup_restore import behind_their_records
 from countermand.saga.recovery.janitor import JANITOR, JanitorHealth, clock_ahead, janitor_health
@@ -347,13 +348,13 @@ async def _janitor_key(client: Client) -> str:
 async def _unserved_queues(client: Client, task_queue: str, graph: ServedGraph | None) -> tuple[str, ...]:
     """Return the task queues that should have a worker, and that no worker has polled lately."""
     unserved: list[str] = []
-    for name, kind in _expected_queues(client, task_queue, graph).items():
+    for name, kind in _expected_queues(task_queue, graph).items():
         if not await count_workers(client, name, kind):
             unserved.append(name)
     return tuple(unserved)
 
 
-def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None) -> dict[str, TaskQueueType.ValueType]:
+def _expected_queues(task_queue: str, graph: ServedGraph | None) -> dict[str, TaskQueueType.ValueType]:
     """Return the queues that workers should serve (see ``runtime/worker.py``), each with the kind of its tasks."""
     workflows = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW
     activities = TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
@@ -364,10 +365,6 @@ def _expected_queues(client: Client, task_queue: str, graph: ServedGraph | None)
         # The user's own graph, whose turns run on the queue of its application.
         queues[graph.task_queue] = workflows
         queues[queue_of_runs(graph.task_queue, graph.name)] = activities
-    if toolset_graph := tools_of(client).graph_name:
-        # The graph that the loaded tools name, as the demo's do. It runs for chats and for batches.
-        queues[queue_of_runs(task_queue, toolset_graph)] = activities
-        queues[queue_of_runs(batches, toolset_graph)] = activities
     return queues
 
 
@@ -395,9 +392,7 @@ async def _redis(url: str) -> RedisFacts | str:
 
 async def _simulator_problem(toolset: Toolset, endpoints: ServerEndpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
-    # A simulator stands in for the providers of a toolset's own graph, such as the demo's. It is not in use if the
-    # settings name another graph, or if no simulator (``world``) is installed.
-    simulator = toolset.simulator_for(toolset.keys(), endpoints.world_url) if toolset.graph else None
+    simulator = demo_of(toolset).simulator(toolset.keys(), endpoints.world_url)
     if simulator is None or not endpoints.world_url:
         return None
     try:

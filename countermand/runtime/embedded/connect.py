@@ -87,7 +87,7 @@ async def use_servers(
 
 @asynccontextmanager
 async def simulator_url(*, start: bool = False) -> AsyncGenerator[str]:
-    """The URL of a toolset's simulated providers: that of the embedded servers, or else ``COUNTERMAND_WORLD_URL``.
+    """The URL of the demo's simulated providers: that of the embedded servers, or else ``COUNTERMAND_WORLD_URL``.
 
     The embedded servers include a simulator if an installed package adds the command ``world``.
 

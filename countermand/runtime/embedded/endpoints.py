@@ -31,7 +31,7 @@ class ServerEndpoints(FrozenModel):
         namespace: Temporal namespace.
         task_queue: Task queue of sagas, sessions and tools.
         redis_url: URL of the context cache.
-        world_url: The base URL of a toolset's simulated providers; empty if there are none.
+        world_url: The base URL of the demo's simulated providers; empty if there are none.
         embedded: Whether Temporal is an embedded server, which has neither TLS nor an API key.
     """
 

@@ -12,7 +12,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
-from countermand.saga.model.toolset_extensions import Simulator
+from countermand.saga.model.demo import Simulator
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals_client import decide

@@ -13,7 +13,7 @@ from countermand import Countermand, Settings, compensable
 from countermand.testing import isolated
 
 APP = '''
-from countermand import Countermand, Toolset, compensable
+from countermand import Countermand, compensable
 
 BOOKED = []
 
@@ -25,7 +25,7 @@ def book(item: str) -> str:
     return item
 
 
-TOOLS, sagas = Toolset(book), Countermand(name="shop")
+sagas = Countermand(book, name="shop")
 
 
 def order():
@@ -122,7 +122,7 @@ def run_pytest(folder: Path, tests: str, *options: str, **variables: str) -> str
 
 @pytest.mark.nightly
 def test_sync_and_async_tests_get_private_servers(tmp_path: Path, production: dict[str, str]) -> None:
-    assert "6 passed" in run_pytest(tmp_path, TESTS, "-n1", COUNTERMAND_APP="app:TOOLS", **production)
+    assert "6 passed" in run_pytest(tmp_path, TESTS, "-n1", COUNTERMAND_APP="app:sagas", **production)
 
 
 def test_an_unrelated_test_pays_nothing_and_needs_no_async_plugin(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.messages.tool import tool_call
 from typing_extensions import override
 
-from countermand.saga.model.toolset import Toolset
 from order_desk.stub.desk import read_conversation
 from order_desk.stub.model import StubModel
 from order_desk.stub.order_steps import STEPS
@@ -24,6 +23,3 @@ class Cashier(StubModel):
         name = next(name for name in ("authorize_payment", "capture_payment") if name not in state.results)
         (args,) = STEPS[name].calls(state, state.quote)
         return AIMessage("", tool_calls=[tool_call(name=name, args=args, id=f"cashier-{len(messages)}")])
-
-
-MODELS = Toolset(models={"cashier": lambda _persona: Cashier()})

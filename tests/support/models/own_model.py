@@ -3,19 +3,22 @@
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
+from typing import Any
 
+from langchain_core.runnables import Runnable
 from temporalio.client import Client
 
 from countermand import CountermandPlugin, Toolset
 from countermand.runtime.worker import build_worker
-from countermand.saga.model.toolset_extensions import ChatModel
 from order_desk.toolset import DEMO
 from tests.support.models.desks import one_agent
 from tests.support.sagas.env import SagaEnv, Talk
 
 
 @asynccontextmanager
-async def chat_with(server: Client, model: ChatModel, *tools: str, toolset: Toolset = DEMO) -> AsyncGenerator[Talk]:
+async def chat_with(
+    server: Client, model: Runnable[Any, Any], *tools: str, toolset: Toolset = DEMO
+) -> AsyncGenerator[Talk]:
     plugin = CountermandPlugin(toolset)
     env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
     async with build_worker(env.client, task_queue=env.task_queue):

@@ -7,7 +7,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from langchain_core.outputs import ChatGeneration, ChatResult
 from typing_extensions import override
 
-from countermand import Countermand, KeepOpenMiddleware, Toolset
+from countermand import Countermand, KeepOpenMiddleware
 from countermand.agents import revoke_transaction
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from tests.support.models.clerk import clerk_with
@@ -32,5 +32,4 @@ def travel_desk(keep_open: timedelta) -> ChatGraph:
     return Countermand(SLOW_BANK, name="tests").wrap(agent, keep_open=keep_open)
 
 
-TOOLSET = Toolset(SLOW_BANK, graph="tests.support.models.travel:GRAPH")
 GRAPH = travel_desk(timedelta(hours=1))

@@ -28,8 +28,8 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.workflows.planned_saga import PlannedSaga
-from countermand.tools.loading import load_graph
 from order_desk.testing import WorldUnderTest
+from tests.support.models.desks import PARTIAL_ORDERS
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -93,14 +93,15 @@ class SagaEnv:
         """Let the environment's worker run a graph, and return its description for a conversation or a batch.
 
         Args:
-            graph: A compiled graph, wrapped or not; by default that of the loaded toolsets.
+            graph: A compiled graph, wrapped or not; by default ``PARTIAL_ORDERS``.
         """
         toolset = tools_of(self.client)
+        name = f"{id(graph):x}.agent"
         if graph is None:
-            served = describe_graph(load_graph(toolset), toolset.graph_name or "", _LEASE, toolset)
-        else:
-            served = describe_graph(graph, f"{id(graph):x}.agent", _LEASE, toolset)
-            plugin_of(self.client).graphs.add(served.name, HostedGraph(graph))
+            graph = PARTIAL_ORDERS
+            name = "tests.support.models.desks.PARTIAL_ORDERS"
+        served = describe_graph(graph, name, _LEASE, toolset)
+        plugin_of(self.client).graphs.add(name, HostedGraph(graph))
         # Normally a graph's runs have a task queue of their own, so that they can't take all the slots that their calls
         # need. A test has too few runs for that, and its one worker serves only this queue.
         return served.model_copy(update={"run_queue": self.task_queue})

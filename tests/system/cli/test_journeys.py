@@ -13,17 +13,21 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand.agents.batch.client import queue_of_batches
 from countermand.agents.batch.report import BatchReport
+from countermand.agents.chat.served_graph import queue_of_runs
+from countermand.agents.chat.serving.graph_host import HostedGraph
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.worker import run_workers
+from countermand.runtime.worker import SHORT_DRAIN, graph_worker, plugin_of, run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.testing.servers import until
+from order_desk.agents import desk
 from order_desk.testing import WorldUnderTest
-from order_desk.toolset import DEMO
+from order_desk.toolset import DEMO, ORDER_DESK
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.support.servers.redis_servers import RedisServer, valkey_program
@@ -48,7 +52,13 @@ async def commands(temporal_local: Client, providers: WorldUnderTest, tmp_path: 
                 "COUNTERMAND_REDIS_URL": valkey.url,
                 "COUNTERMAND_WORLD_URL": providers.url,
             }
-            async with run_workers(Client(**config), task_queue=queue):
+            client = Client(**config)
+            plugin_of(client).graphs.add(ORDER_DESK.graph_name, HostedGraph(desk))
+            chats, batches = (
+                graph_worker(client, queue_of_runs(turns, ORDER_DESK.graph_name), deployment=None, drain=SHORT_DRAIN)
+                for turns in (queue, queue_of_batches(queue))
+            )
+            async with run_workers(client, task_queue=queue), chats, batches:
                 yield Commands(state, variables)
 
 

@@ -39,7 +39,7 @@ def _kill(*pids: int) -> None:
 
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
-        "COUNTERMAND_APP": "order_desk.simulated_accounts:SIMULATED",
+        "COUNTERMAND_APP": "order_desk.agent_simulated:desk",
         "PYTHONPATH": str(Path(__file__).parents[3]),
     }
     commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})

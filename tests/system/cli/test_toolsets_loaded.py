@@ -22,7 +22,7 @@ from tests.support.sagas.env import DemoEnv
 from tests.support.servers.namespaces import new_namespace
 
 MISSING = (
-    "unknown tool 'spend': load the toolset that declares it, by COUNTERMAND_APP=<module:attribute>, "
+    "unknown tool 'spend': load the application that declares it, by COUNTERMAND_APP=<module:attribute>, "
     "for the worker and for this command"
 )
 NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
@@ -105,7 +105,7 @@ async def test_without_the_toolset_each_command_names_the_missing_tool_and_chang
 
 async def test_with_the_toolset_in_countermand_app_each_command_works(sagas: Sagas) -> None:
     async def run(*command: str) -> CommandResult:
-        return await sagas.run(*command, COUNTERMAND_APP="tests.support.toolset:SHARED")
+        return await sagas.run(*command, COUNTERMAND_APP="tests.support.application:sagas")
 
     compared = await run("saga", "reconcile")
     resolved = await run("saga", "resolve", sagas.with_residual, "1", "--retry")

@@ -1,4 +1,4 @@
-"""The demo's toolset, with a stub model that can be held in the middle of an answer."""
+"""The demo's tools, with a stub model that can be held in the middle of an answer."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,8 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGenerationChunk
 from typing_extensions import override
 
-from countermand import Toolset
+from countermand import Countermand
+from countermand.testing import register_model
 from order_desk.stub.model import StubModel
 from order_desk.toolset import DEMO
 
@@ -31,4 +32,5 @@ class HeldStub(StubModel):
                 await asyncio.Event().wait()
 
 
-TOOLSET = Toolset(DEMO, models={"held": lambda file: HeldStub(held=Path(file))})
+register_model("held", lambda file: HeldStub(held=Path(file)))
+sagas = Countermand(DEMO, name="crash")

@@ -19,14 +19,14 @@ from countermand.saga.model.ids import RECOVER
 from countermand.saga.workflows.user_workflow import STATUS
 from countermand.testing.servers import DEADLINE, until
 from order_desk.agents import desk
-from order_desk.toolset import DEMO
+from order_desk.toolset import DEMO, ORDER_DESK
 from order_desk.world.faults import Fault
 from tests.support.keys import key_pattern
 from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed
 
-DESK = describe_graph(desk, DEMO.graph_name or "", timedelta(seconds=30), DEMO)
+DESK = describe_graph(desk, ORDER_DESK.graph_name, timedelta(seconds=30), DEMO)
 """The demo's four agents, which the worker serves as the graph of its toolset."""
 
 TIME_OUT = timedelta(seconds=4)

@@ -88,9 +88,7 @@ def _signal(server: EmbeddedServer, sign: signal.Signals) -> None:
 @asynccontextmanager
 async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     """Start the servers, with a janitor that sweeps every second."""
-    settings = Settings(
-        state_folder=folder, namespace="crash", task_queue="crash", app=f"{held_model.__name__}:TOOLSET"
-    )
+    settings = Settings(state_folder=folder, namespace="crash", task_queue="crash", app=f"{held_model.__name__}:sagas")
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)
     ports = servers.ServerPorts().with_free_ports()

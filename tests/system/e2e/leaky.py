@@ -6,6 +6,7 @@ from countermand import Policy
 from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
+from countermand.testing import Demo
 from countermand.tools.decorators import read_only
 from order_desk.toolset import DEMO
 from tests.support.models.desks import order_desk
@@ -33,5 +34,6 @@ async def check_card(reference: str) -> CardOnFile:
     raise RuntimeError(f"{reference} of {CUSTOMER} was refused to {key}")
 
 
-TOOLS = Toolset(DEMO, look_up_card, check_card, graph="tests.system.e2e.leaky:desk")
+TOOLS = Toolset(DEMO, look_up_card, check_card)
+Demo(tools=TOOLS, graph="tests.system.e2e.leaky:desk").register()
 desk = order_desk(Policy(), "look_up_card", "check_card", of=TOOLS)

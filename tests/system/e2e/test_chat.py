@@ -137,21 +137,13 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
     assert ran.err == "cause: reserve_stock: not run: invalid arguments: quote_id: Input should be a valid string\n"
 
 
-async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
-    commands = Commands(
-        tmp_path / "state",
-        {"COUNTERMAND_APP": "no_model:TOOLS", "PYTHONPATH": str(tmp_path)},
-    )
-    app = "from countermand import Toolset\nTOOLS = Toolset(graph='order_desk.agents:desk')"
-    (tmp_path / "no_model.py").write_text(app)
+async def test_a_toolset_is_no_application(tmp_path: Path) -> None:
+    commands = Commands(tmp_path / "state", {"COUNTERMAND_APP": "order_desk.toolset:DEMO"})
 
     ran = await commands.run("chat", "-m", "hello")
 
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err == (
-        "error: no model is set, and the loaded toolsets do not have the default one, 'stub': use --model or "
-        "COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH\n"
-    )
+    assert ran.err == "error: order_desk.toolset:DEMO is neither a graph, nor a function that returns or yields one\n"
     assert not commands.folder.exists()
 
 

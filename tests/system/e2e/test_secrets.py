@@ -65,9 +65,13 @@ async def provider() -> AsyncGenerator[Provider]:
 def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Commands:
     """Commands with the defaults, tools that leak, and secrets in their environment."""
     folder = tmp_path_factory.mktemp("secrets") / "state"
+    # The tools are installed in place of the demo, so that the embedded worker runs them, and writes their log.
+    package = folder.parent / "leaky-1.0.dist-info"
+    package.mkdir()
+    (package / "METADATA").write_text("Name: leaky\nVersion: 1.0\n")
+    (package / "entry_points.txt").write_text("[countermand.tools]\nfallback = tests.system.e2e.leaky:TOOLS\n")
     environment = {
-        "PYTHONPATH": str(Path(__file__).parents[3]),
-        "COUNTERMAND_APP": "tests.system.e2e.leaky:TOOLS",
+        "PYTHONPATH": f"{folder.parent}:{Path(__file__).parents[3]}",
         "COUNTERMAND_TOKEN": MCP_TOKEN,
         "COUNTERMAND_ALLOW_MODEL_REQUESTS": "1",
         "TEMPORAL_API_KEY": TEMPORAL_KEY,

@@ -1,4 +1,4 @@
-"""The toolset that commands load: the one that the settings name, or else the demo's."""
+"""The tools that commands load: those of the application that the settings name, or else the demo's."""
 
 import re
 from pathlib import Path
@@ -10,21 +10,15 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.tools.loading import load_tools
 
 MODULE = """
-    from countermand.saga.model.types import FrozenModel, StepContext
-    from countermand import Toolset, read_only
-
-
-    class Nothing(FrozenModel):
-        pass
+    from countermand import Countermand, read_only
 
 
     @read_only
-    async def {tool}(call: StepContext, args: Nothing) -> Nothing:
+    def {tool}() -> None:
         "Does nothing."
-        return args
 
 
-    TOOLS = Toolset({tool})
+    sagas = Countermand({tool})
 """
 
 
@@ -37,7 +31,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     metadata = target / "acme_tools-1.0.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Name: acme-tools\nVersion: 1.0\n")
-    (metadata / "entry_points.txt").write_text("[countermand.tools]\nacme = acme_tools.shelves:TOOLS\n")
+    (metadata / "entry_points.txt").write_text("[countermand.tools]\nacme = acme_tools.shelves:sagas\n")
     (target / "more_tools.py").write_text(dedent(MODULE.format(tool="look_again")))
     (target / "wrong_tools.py").write_text(
         dedent(MODULE.format(tool="look_away")).replace("@read_only", "@read_only(undo=print)")
@@ -57,18 +51,18 @@ def test_the_default_is_the_demo_and_no_other_installed_package() -> None:
     assert load_tools().keys() & {"look_at_shelf", "quote_order"} == {"quote_order"}
 
 
-def test_a_named_toolset_replaces_the_demo() -> None:
-    assert set(load_tools("more_tools:TOOLS")) == {"look_again", *BUILTIN}
+def test_a_named_application_replaces_the_demo() -> None:
+    assert set(load_tools("more_tools:sagas")) == {"look_again", *BUILTIN}
 
 
 @pytest.mark.parametrize(
     ("tools", "message"),
     [
         (
-            "no_such_module:TOOLS",
-            "COUNTERMAND_APP names 'no_such_module:TOOLS', which can't be imported: No module named",
+            "no_such_module:sagas",
+            "COUNTERMAND_APP names 'no_such_module:sagas', which can't be imported: No module named",
         ),
-        ("wrong_tools:TOOLS", "tool 'look_away': unknown option 'undo'"),
+        ("wrong_tools:sagas", "tool 'look_away': unknown option 'undo'"),
     ],
 )
 def test_a_module_that_cannot_be_loaded_is_reported_by_name(tools: str, message: str) -> None:

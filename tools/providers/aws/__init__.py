@@ -1,6 +1,6 @@
 """Instances, load balancers and host names on AWS.
 
-Install the extra ``aws``, and set ``COUNTERMAND_APP=countermand.tools.providers.aws:TOOLS``. The other
+Install the extra ``aws``, and pass ``TOOLS`` to ``Countermand(...)``. The other
 names are for tools of your own, for example with arguments that come from your database.
 """
 

@@ -1,6 +1,6 @@
 """Mail over SMTP.
 
-Install the extra ``mail``, and set ``COUNTERMAND_APP=countermand.tools.providers.mail:TOOLS``. The other
+Install the extra ``mail``, and pass ``TOOLS`` to ``Countermand(...)``. The other
 names are for tools of your own, for example with arguments that come from your database.
 """
 

@@ -1,6 +1,6 @@
 """Card payments on Stripe.
 
-Install the extra ``stripe``, and set ``COUNTERMAND_APP=countermand.tools.providers.stripe:TOOLS``. The other
+Install the extra ``stripe``, and pass ``TOOLS`` to ``Countermand(...)``. The other
 names are for tools of your own, for example with arguments that come from your database.
 """
 

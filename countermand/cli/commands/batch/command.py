@@ -242,7 +242,7 @@ async def resume(
 
 
 def _named_graph(graph: str | None) -> SelectedGraph | None:
-    """The user's own graph, which this process has to serve. Workers serve the graph of a toolset."""
+    """The user's own graph, which this process has to serve. Workers serve the demo's."""
     return load_selected_graph(graph) if graph or default_graph() else None
 
 
@@ -256,7 +256,7 @@ async def _settings_of(client: Client, batch: str, selected: SelectedGraph | Non
     if start is None:
         raise BatchNotFound(batch)
     needed = start.settings.graph
-    # The graph of a toolset has no task queue of its own, and needs no check: every worker serves it.
+    # The demo's graph has no task queue of its own, and needs no check: every worker serves it.
     if (
         selected
         and needed.task_queue

@@ -30,7 +30,7 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.toolset_extensions import Simulator
+from countermand.saga.model.demo import Simulator, demo_of
 from countermand.saga.model.types import ID_PATTERN
 
 
@@ -52,7 +52,7 @@ def chat(
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
-    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or a model of a toolset.")] = None,
+    model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or the demo's stub.")] = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
 ) -> int:
@@ -158,6 +158,6 @@ async def _connect(
         options=options_of(settings),
         feed=SessionFeed(redis),
     )
-    if simulator := selected.tools.simulator_for(graph.tools, endpoints.world_url):
+    if simulator := demo_of(selected.tools).simulator(graph.tools, endpoints.world_url):
         stack.push_async_callback(simulator.aclose)
     return chat_client, simulator

@@ -62,6 +62,7 @@ from countermand.cli.terminal.console import (
 from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
+from countermand.saga.model.demo import Simulator, SimulatorState, demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import (
     ApprovalRequest,
@@ -71,7 +72,6 @@ from countermand.saga.model.reports import (
     undid_nothing,
 )
 from countermand.saga.model.toolset import tools_of
-from countermand.saga.model.toolset_extensions import Simulator, SimulatorState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.recovery.residuals_client import latest_report
@@ -173,7 +173,7 @@ class ChatTerminal:
         return COMMITTED
 
     def _greet(self) -> None:
-        examples = tools_of(self._chat.client).examples
+        examples = demo_of(tools_of(self._chat.client)).examples
         if examples:
             self._console.print(f"Say what you need, for example:\n  {examples[0]}", style="dim", soft_wrap=True)
         if self._simulator:

@@ -1,4 +1,4 @@
-"""One agent that places the demo's order on Stripe, AWS and SMTP: the graph of ``make chat-real``."""
+"""One agent that places the demo's order on Stripe, AWS and SMTP."""
 # LangGraph's graphs are partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownMemberType=false
 

@@ -155,5 +155,4 @@ TOOLSET = Toolset(
     MAIL,
     STRIPE,
     Toolset(hold_order_payment, launch_environment, mail_confirmation, lifespan=configured_providers),
-    graph="order_desk.agent_real:desk",
 )

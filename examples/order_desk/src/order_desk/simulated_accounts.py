@@ -1,6 +1,6 @@
 """Connects the toolsets of real providers to the simulated ones.
 
-Name ``SIMULATED`` in ``COUNTERMAND_APP``. Without ``ACCOUNTS``, the toolsets use the accounts in the environment.
+Without ``ACCOUNTS``, the toolsets use the accounts in the environment.
 """
 
 from collections.abc import AsyncGenerator

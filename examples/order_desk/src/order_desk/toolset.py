@@ -1,11 +1,11 @@
-"""The demo toolset: its tools, graph, stub model and batch record."""
+"""The demo's tools, and what it adds to Countermand's commands."""
 
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
 from countermand import Toolset
-from countermand.agents import BatchRecord
+from countermand.testing import BatchRecord, Demo, register_model
 from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for
@@ -47,12 +47,17 @@ DEMO = Toolset(
     support.open_ticket,
     support.schedule_backups,
     lifespan=configured_providers,
+)
+
+ORDER_DESK = Demo(
+    tools=DEMO,
     graph="order_desk.agents:desk",
     batch_record=OrderLine,
-    models={"stub": make_stub},
     simulator=simulator_for,
     examples=(
         "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
         "a small environment in us-east for grace@example.com at grace.example.dev",
     ),
 )
+ORDER_DESK.register()
+register_model("stub", make_stub)

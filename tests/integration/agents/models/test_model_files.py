@@ -9,7 +9,7 @@ from countermand.agents.batch.batch_file import read_batch
 from countermand.agents.models.allowed_files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.agents.models.resolve import resolve_model
+from countermand.agents.models.resolve import load_model
 from countermand.agents.models.scripted import load_script
 from countermand.saga import CauseKind
 from order_desk.toolset import DEMO
@@ -86,8 +86,8 @@ def test_a_line_of_a_batch_can_not_name_a_file() -> None:
 
 def test_a_real_model_is_refused_in_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ModelUnavailable, match="not allowed"):
-        resolve_model("openai:gpt-test", DEMO.models)
+        load_model("openai:gpt-test")
 
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.setenv("OPENAI_API_KEY", "not-needed")
-    assert resolve_model("openai:gpt-test", DEMO.models).get_name() == "ChatOpenAI"
+    assert load_model("openai:gpt-test").get_name() == "ChatOpenAI"

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from countermand import SagaState
 from countermand.agents.messages import NoticeKind, as_notice
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.resolve import resolve_model
+from countermand.agents.models.resolve import load_model
 from countermand.agents.models.scripted import (
     RawCall,
     ScriptCall,
@@ -20,7 +20,6 @@ from countermand.agents.models.scripted import (
     ScriptStep,
 )
 from countermand.saga import CauseKind
-from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
@@ -151,7 +150,7 @@ def test_an_invalid_script_is_refused_with_the_step_and_the_field(tmp_path: Path
     path.write_text(text)
 
     with pytest.raises(ModelUnavailable) as caught:
-        resolve_model(f"script:{path}", DEMO.models)
+        load_model(f"script:{path}")
 
     assert str(caught.value).startswith(problem.format(path=path))
 

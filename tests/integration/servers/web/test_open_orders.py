@@ -17,13 +17,14 @@ from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
-from tests.support.models.travel import GRAPH, TOOLSET
+from tests.support.models.travel import GRAPH
+from tests.support.providers.slow_bank import SLOW_BANK
 from tests.support.sagas.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve
 from tests.support.servers.web_shop import Shop
 
-SERVED = TOOLSET
+SERVED = SLOW_BANK
 
 
 async def test_an_open_order_is_approved_and_stopped(

@@ -191,5 +191,5 @@ def with_unknown_tool(env: DemoEnv) -> ServedGraph:
 async def test_a_session_rejects_a_graph_with_an_unknown_tool(saga_env: DemoEnv) -> None:
     talk = Talk(replace(saga_env.chat().chat, graph=with_unknown_tool(saga_env)))
 
-    with pytest.raises(ToolNotServed, match=r"unknown tool 'wire_money': load the toolset .* COUNTERMAND_APP="):
+    with pytest.raises(ToolNotServed, match=r"unknown tool 'wire_money': load the application .* COUNTERMAND_APP="):
         await talk.say("Do it")

@@ -6,11 +6,11 @@ from countermand.agents.batch.state import BatchSettings, status_of
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.operations import StepCompletion, complete
 from countermand.testing.servers import until
-from tests.support.models.travel import GRAPH, TOOLSET
-from tests.support.providers.slow_bank import awaited
+from tests.support.models.travel import GRAPH
+from tests.support.providers.slow_bank import SLOW_BANK, awaited
 from tests.support.sagas.env import SagaEnv
 
-SERVED = TOOLSET
+SERVED = SLOW_BANK
 
 
 async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:

@@ -8,11 +8,11 @@ from countermand.agents.chat.client import TurnTerminated
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.agents.chat.workflows.chat_session import ChatSession
 from tests.support.contexts import settled_context
-from tests.support.models.travel import GRAPH, TOOLSET, travel_desk
-from tests.support.providers.slow_bank import BOOKS, Books
+from tests.support.models.travel import GRAPH, travel_desk
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books
 from tests.support.sagas.env import SagaEnv
 
-SERVED = TOOLSET
+SERVED = SLOW_BANK
 
 
 async def test_no_car_undoes_the_flight_and_the_hotel(saga_env: SagaEnv) -> None:

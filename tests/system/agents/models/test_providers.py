@@ -14,12 +14,11 @@ from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
-from countermand.agents.models.resolve import resolve_model
+from countermand.agents.models.resolve import load_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.saga import CauseKind
 from countermand.saga.model.model_usage import ModelCost, ModelUsage
 from order_desk.inventory import quote_order
-from order_desk.toolset import DEMO
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import BYE, KINDS, TEXT
 from tests.support.models.desks import one_agent
@@ -40,7 +39,7 @@ async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Provider]:
 
 async def streamed(name: str) -> AIMessageChunk:
     """A model's streamed answer to an order, merged."""
-    model = resolve_model(name, DEMO.models).bind_tools([quote_order])
+    model = load_model(name).bind_tools([quote_order])
     whole: AIMessageChunk | None = None
     async for chunk in model.astream([HumanMessage(TEXT)]):
         assert isinstance(chunk, AIMessageChunk)
@@ -175,23 +174,23 @@ def test_an_invalid_timeout_is_refused(monkeypatch: pytest.MonkeyPatch, provider
     monkeypatch.setenv(TIMEOUT, said)
 
     with pytest.raises(ModelUnavailable, match=TIMEOUT):
-        resolve_model(model_at("openai", provider), DEMO.models)
+        load_model(model_at("openai", provider))
 
 
 def test_a_missing_api_key_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.delenv("ANTHROPIC_API_KEY", raising=False)
 
-    check_provider("ollama:qwen3", DEMO.models)
+    check_provider("ollama:qwen3")
     with pytest.raises(ModelUnavailable, match="anthropic:claude-x: set ANTHROPIC_API_KEY"):
-        check_provider("anthropic:claude-x", DEMO.models)
+        check_provider("anthropic:claude-x")
 
 
 def test_an_unknown_provider_is_refused_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
 
     with pytest.raises(ModelUnavailable, match="opnai:gpt-5: Unable to infer model provider"):
-        check_provider("opnai:gpt-5", DEMO.models)
+        check_provider("opnai:gpt-5")
 
 
 async def test_the_cost_of_an_answer_follows_the_price_list(provider: Provider, tmp_path: Path) -> None:

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from playwright.async_api import Page, expect
 
-from tests.support.models.travel import GRAPH, TOOLSET
-from tests.support.providers.slow_bank import BOOKS, Books
+from tests.support.models.travel import GRAPH
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books
 from tests.support.served_tools import served as with_tools
 from tests.support.servers.web_servers import DEADLINE, Served, serve
 
@@ -13,7 +13,7 @@ expect.set_options(timeout=DEADLINE)
 
 
 async def test_a_saga_over_two_messages_is_shown_once_and_stopped_whole(page: Page, served: Served) -> None:
-    async with with_tools(served.client, served.world, TOOLSET) as env:
+    async with with_tools(served.client, served.world, SLOW_BANK) as env:
         chat = replace(served.site.template, client=env.client, task_queue=env.task_queue, graph=env.serve(GRAPH))
         async with serve(replace(served.site, template=chat)) as url:
             await page.goto(url)

@@ -13,8 +13,7 @@ from langchain_core.messages.ai import add_ai_message_chunks
 
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
-from countermand.agents.models.resolve import resolve_model
-from order_desk.toolset import DEMO
+from countermand.agents.models.resolve import load_model
 from tests.support.models.desks import ORDER_INSTRUCTIONS
 from tests.support.models.stub_customer import StubCustomer
 
@@ -280,13 +279,13 @@ def test_replies_are_deterministic_and_call_ids_are_unique() -> None:
 
 def test_an_unknown_persona_is_refused_with_the_known_personas() -> None:
     with pytest.raises(ModelUnavailable, match="'grumpy'; choose one of order, careless, looping, forgetful"):
-        check_model_name("stub:grumpy", DEMO.models)
+        check_model_name("stub:grumpy")
 
 
 @pytest.mark.parametrize("name", ["", "gpt", "Stub", "openai:", ":x", "openai: gpt"])
 def test_an_invalid_model_name_is_refused_with_the_valid_formats(name: str) -> None:
-    with pytest.raises(ModelUnavailable, match=r"stub, script:PATH, provider:model"):
-        check_model_name(name, DEMO.models)
+    with pytest.raises(ModelUnavailable, match=rr"stub, (\w+, )*script:PATH, provider:model"):
+        check_model_name(name)
 
 
 @pytest.mark.parametrize(
@@ -303,7 +302,7 @@ def test_an_unavailable_provider_is_reported_in_one_line(
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     with pytest.raises(ModelUnavailable) as caught:
-        resolve_model(name, DEMO.models)
+        load_model(name)
 
     assert expected in str(caught.value).replace("`", "")
     assert "\n" not in str(caught.value)
@@ -314,4 +313,4 @@ def test_an_unavailable_provider_is_reported_in_one_line(
 def test_any_message_gets_a_reply(text: str) -> None:
     prompt = [SystemMessage(ORDER_INSTRUCTIONS), HumanMessage(text)]
 
-    assert resolve_model("stub", DEMO.models).invoke(prompt).text
+    assert load_model("stub").invoke(prompt).text

@@ -22,15 +22,6 @@ def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
         Toolset(CHARGES["a"], replace(CHARGES["b"], name="charge.undo"))
 
 
-def test_a_toolset_has_its_own_graph_or_else_that_of_its_first_member() -> None:
-    first = Toolset(graph="first:agent")
-
-    assert Toolset(Toolset(), first, Toolset(graph="second:agent")).graph == "first:agent"
-    assert Toolset(first, graph="own:agent").graph == "own:agent"
-    with pytest.raises(ToolDeclarationError, match="name it as module:attribute"):
-        Toolset(graph="agent")
-
-
 async def test_a_lifespan_is_entered_once_however_often_it_is_included() -> None:
     events: list[str] = []
 
