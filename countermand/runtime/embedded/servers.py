@@ -113,6 +113,7 @@ class EmbeddedServer:
                     stdout=log,
                     stderr=log,
                     env={**_clean_environment(), **self.environment},
+                    cwd=_working_folder(fallback=self.log.parent),
                     process_group=group,
                 )
             except FileNotFoundError as error:
@@ -195,6 +196,17 @@ async def run_servers(*servers: EmbeddedServer) -> AsyncGenerator[int]:
             for server in servers:
                 await server.wait_healthy()
             yield group
+
+
+def _working_folder(*, fallback: Path) -> Path:
+    """The folder in which the servers were started, or the fallback if that has been deleted since.
+
+    Relative paths in the settings refer to that folder. But no server can start in one that is gone.
+    """
+    try:
+        return Path.cwd()
+    except FileNotFoundError:
+        return fallback
 
 
 def _clean_environment() -> dict[str, str]:

@@ -94,6 +94,23 @@ async def test_a_killed_temporal_comes_back_at_its_address_with_all_it_knew(runn
     await until(knows_it_again)
 
 
+async def test_the_servers_outlive_the_folder_in_which_they_were_started(commands: Commands, tmp_path: Path) -> None:
+    project = tmp_path / "project"
+    project.mkdir()
+    in_project = Commands(project / "unused", {"COUNTERMAND_STATE_FOLDER": str(commands.folder)})
+    order = "a small environment in eu-west for ada@example.com at {}.example.dev"
+
+    async with in_project.up() as running:
+        project.rmdir()
+        before_restart = await commands.run("chat", "--yes", "-m", order.format("ada"))
+        os.kill(running.server("--queues chats"), signal.SIGKILL)
+        after_restart = await commands.run("chat", "--yes", "-m", order.format("grace"))
+        operations = await WorldUnderTest(running.endpoints.world_url).operations()
+
+    assert (before_restart.code, after_restart.code) == (0, 0)
+    assert operations.count("payments.capture") == 2
+
+
 async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data(
     commands: Commands,
 ) -> None:

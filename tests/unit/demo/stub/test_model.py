@@ -284,7 +284,7 @@ def test_an_unknown_persona_is_refused_with_the_known_personas() -> None:
 
 @pytest.mark.parametrize("name", ["", "gpt", "Stub", "openai:", ":x", "openai: gpt"])
 def test_an_invalid_model_name_is_refused_with_the_valid_formats(name: str) -> None:
-    with pytest.raises(ModelUnavailable, match=rr"stub, (\w+, )*script:PATH, provider:model"):
+    with pytest.raises(ModelUnavailable, match=r"stub, (\w+, )*script:PATH, provider:model"):
         check_model_name(name)
 
 
