@@ -8,11 +8,12 @@ from time import perf_counter
 import httpx2
 from pydantic import JsonValue
 
-from countermand import Plan, PlannedStep, StepContext, ToolRefused
+from countermand import StepContext, ToolRefused
 from countermand.saga.model.idempotency_keys import parse_key, saga_digest
 from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
 from countermand.tools.decorators import compensable
+from tests.support.plans import Plan, PlannedStep
 
 TAKEN = "taken.example.com"
 """A hostname with an existing record, so that the third step is refused permanently."""

@@ -17,21 +17,12 @@ from uuid import uuid4
 from keys import create_keys
 from temporalio.client import Client
 
-from countermand import (
-    CountermandPlugin,
-    Execution,
-    FrozenModel,
-    Plan,
-    PlannedStep,
-    Policy,
-    SagaState,
-    Toolset,
-    compensable,
-)
+from countermand import Execution, FrozenModel, Policy, SagaState, Toolset, compensable
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.worker import build_worker
-from countermand.saga import AuditLog, PlannedSaga, SagaOptions
+from countermand.saga import AuditLog, SagaOptions
 from countermand.testing.servers import temporal_local
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 
 CONCURRENCY = 32
 PATIENT = Execution(timeout=timedelta(minutes=2))
@@ -99,7 +90,7 @@ async def measure(folder: Path, *, quick: bool) -> dict[str, list[float]]:
     """Each figure's value in each round."""
     create_keys(folder)
     tools = Toolset(ordinary, locking)
-    plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
+    plugin = PlansPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
         await seconds_of(client, "ordinary")
         await throughput(client, 1, "locking")

@@ -6,7 +6,7 @@ Each has one instant write. The provider's ledger judges: it must have exactly t
 
 - ``burst``: from one event loop. ``threads``: from 500 threads.
 - ``lock``: all take one lock. ``limit``: all count against one daily limit.
-- ``batch``: they are the lines of a batch. ``chats``: each is the first message of a chat. ``plans``: each is a plan.
+- ``batch``: they are the lines of a batch. ``chats``: each is the first message of a chat.
 - ``hanging``: the p95 of other runs while the undos of one provider hang, against their usual p95.
 """
 
@@ -38,8 +38,6 @@ from countermand import (
     Limits,
     Money,
     Overloaded,
-    Plan,
-    PlannedStep,
     Policy,
     SagaRolledBack,
     compensable,
@@ -54,7 +52,6 @@ SIZES = {
     "limit": 1_000,
     "batch": 2_000,
     "chats": 500,
-    "plans": 2_000,
     "hanging": 200,
 }
 PRICED = {"limit", "hanging"}
@@ -134,10 +131,6 @@ async def all_at_once(scenario: str, sagas: Countermand, agent: Any, runs: int) 
             *(sagas.chat(served).asay("A ticket") for _ in range(runs)), return_exceptions=True
         )
         endings.update(type(turn).__name__ if isinstance(turn, BaseException) else turn.ending for turn in turns)
-    elif scenario == "plans":
-        plan = Plan(steps=(PlannedStep(tool="sell", args={"show": "Peer Gynt"}),))
-        sagas_run = await asyncio.gather(*(sagas.arun_plan(plan) for _ in range(runs)), return_exceptions=True)
-        endings.update(type(saga).__name__ if isinstance(saga, BaseException) else saga.state for saga in sagas_run)
     elif scenario == "threads":
         with ThreadPoolExecutor(THREADS) as threads:
             await asyncio.to_thread(list, threads.map(in_thread, range(runs)))

@@ -39,12 +39,12 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints
 from countermand.runtime.embedded.servers import ServerPorts, run_servers
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import AuditLog, PlannedSaga
+from countermand.saga import AuditLog
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from order_desk.testing import WorldUnderTest
+from tests.support.plans import PlannedSaga, PlansPlugin
 
 ROUNDS = 5
 CONCURRENCY = 50
@@ -185,7 +185,7 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
 
 async def _planned(name: str, stack: AsyncExitStack, endpoints: ServerEndpoints, folder: Path) -> Contender:
     tools = Toolset(bench_pay, bench_provision, bench_route)
-    plugin = CountermandPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
+    plugin = PlansPlugin(tools, audit=AuditLog.in_folder(folder), cipher=load_cipher(folder))
     client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
     await stack.enter_async_context(build_worker(client, task_queue=name))
 

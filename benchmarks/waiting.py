@@ -28,8 +28,6 @@ from countermand import (
     CountermandPlugin,
     FrozenModel,
     Pending,
-    Plan,
-    PlannedStep,
     SagaState,
     Toolset,
     compensable,
@@ -40,11 +38,12 @@ from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.servers import EmbeddedServer, ServerPorts, run_servers
-from countermand.saga import PlannedSaga
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.settings import Settings
 from order_desk import agents
 from order_desk.toolset import DEMO, ORDER_DESK
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
+from tests.support.plans_worker import serve_plans
 
 WAIT = timedelta(days=3)
 ROUNDS = 3
@@ -142,6 +141,7 @@ async def installation() -> AsyncGenerator[Installation]:
         await servers.prepare_namespace(endpoints)
         create_keys(folder)
         worker = servers.worker(settings, endpoints, folder)
+        serve_plans(worker)
         await stack.enter_async_context(run_servers(worker))
         plugin = CountermandPlugin(TOOLSET, cipher=load_cipher(folder))
         client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])

@@ -19,8 +19,6 @@ from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
 from countermand.saga.model.errors import UndoConflict as UndoConflict
 from countermand.saga.model.pending import Failed as Failed
 from countermand.saga.model.pending import Pending as Pending
-from countermand.saga.model.plan import Plan as Plan
-from countermand.saga.model.plan import PlannedStep as PlannedStep
 from countermand.saga.model.policy import Limit as Limit
 from countermand.saga.model.policy import Limits as Limits
 from countermand.saga.model.policy import Money as Money

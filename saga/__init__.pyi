@@ -11,5 +11,4 @@ from countermand.saga.model.reports import CompensationStatus as CompensationSta
 from countermand.saga.model.toolset import served_tools as served_tools
 from countermand.saga.model.types import SagaOptions as SagaOptions
 from countermand.saga.recovery.saga_reader import SagaNotFound as SagaNotFound
-from countermand.saga.workflows.planned_saga import PlannedSaga as PlannedSaga
 from countermand.saga.workflows.user_workflow import workflow_saga as workflow_saga

@@ -1,4 +1,4 @@
-"""``ToolRegistry``: the tools that an application finds by name, for a plan or for the undo of a recorded step.
+"""``ToolRegistry``: the tools that an application finds by name, for a workflow or for the undo of a recorded step.
 
 A step has only its tool's name, so a registered tool undoes the calls of all processes and users. A tool that was made
 for one request may hold that user's account, and must never be registered. The constructor and ``add`` take the

@@ -1,6 +1,6 @@
 """``Countermand``: the entry point through which an application runs its graphs and code as sagas."""
 
-# ruff: noqa: PLC0415 - chats, batches and plans are imported on first use: an application that only guards its own
+# ruff: noqa: PLC0415 - chats and batches are imported on first use: an application that only guards its own
 # graph would otherwise take twice as long to start.
 
 import asyncio
@@ -47,7 +47,6 @@ from countermand.saga.history.runs import all_steps
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.access import DEFAULT_TENANT, UNSCOPED, Scope, TenantScope, Unscoped, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused
-from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.tool_spec import DeclaredTool
@@ -75,10 +74,10 @@ class Countermand:
     It connects, and starts a worker in a background thread, when a run first needs a saga. The worker stops when the
     process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
     Objects with the same name, settings and tools share that worker.
-    Reports, plans, batches and revocations have async variants, as in LangChain: ``revoke`` and ``arevoke``.
+    Reports, batches and revocations have async variants, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
-        tools: The tools and toolsets to register, so that any process can undo their calls, and plans can call them.
+        tools: The tools and toolsets to register, so that any process can undo their calls.
             ``wrap`` registers the module-level tools in a graph's tool nodes itself. See also ``add``.
         name: Processes with the same name share a task queue, and undo the calls of those that have died. By default
             it is the project and the module that holds this object, as in ``travel.app``. An undo then also needs the
@@ -137,7 +136,7 @@ class Countermand:
         return task_queue_of(self._name or default_name(self, self.settings), self.settings)
 
     def add(self, *tools: DeclaredTool | Toolset | AnyGraph) -> None:
-        """Register tools, as the constructor does: any process can then undo their calls, and plans can call them.
+        """Register tools, as the constructor does: any process can then undo their calls.
 
         Call it when each process starts, as in the lifespan that loads the tools of an MCP server. Never add a tool
         that holds one user's account: it would undo the calls of all users.
@@ -453,36 +452,9 @@ class Countermand:
 
         return Conversation(connect, self._admitted, name, principal.user, is_named=bool(session))
 
-    def _admitted(self) -> AbstractAsyncContextManager[bool]:
-        """Surround a request that starts a turn or a plan: it waits while Temporal is busy. Raises ``Overloaded``."""
+    def _admitted(self) -> AbstractAsyncContextManager[None]:
+        """Surround a request that starts a turn: it waits while Temporal is busy. Raises ``Overloaded``."""
         return self._running_engine().admitted()
-
-    async def arun_plan(self, plan: Plan, *, idempotency_key: str | None = None) -> SagaReport:
-        """Run a fixed plan of this object's tools, and return its report, also after a rollback.
-
-        Args:
-            plan: Options that it does not set come from the settings.
-            idempotency_key: A repeat gets the report of the first call, unless that was rolled back completely.
-
-        Raises:
-            IdempotencyError: The plan's principal has used the key for other steps.
-            Overloaded: The plan has waited too long for Temporal, and was not started.
-
-        Example::
-
-            plan = Plan(steps=(PlannedStep(tool="book_flight", args={"city": "Oslo"}),))
-            report = await sagas.arun_plan(plan, idempotency_key="trip-7")
-            assert report.state == "committed"
-        """
-        from countermand.runtime.client import options_of
-        from countermand.saga.workflows.planned_saga import execute_plan
-
-        client = await self.client()
-        options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
-        plan = plan.model_copy(update={"options": options})
-        return await execute_plan(
-            client, plan, task_queue=self.task_queue, idempotency_key=idempotency_key, admitted=self._admitted
-        )
 
     async def arun_batch(
         self,
@@ -653,7 +625,6 @@ class Countermand:
             check_may_control(status, scope)
             return await confirm_revoke(client, preview_id, actor=_actor(by, scope), reason=reason)
 
-    run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)
     revoke = blocking(arevoke)
     preview_revoke = blocking(apreview_revoke)

@@ -7,12 +7,9 @@ import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any
 
 from temporalio import activity, workflow
-from temporalio.client import AsyncActivityHandle, OutboundInterceptor, StartWorkflowInput, WorkflowHandle
-from temporalio.client import Interceptor as ClientInterceptor
-from temporalio.common import WorkflowIDReusePolicy
+from temporalio.client import AsyncActivityHandle
 from temporalio.exceptions import ApplicationError
 from temporalio.worker import (
     ActivityInboundInterceptor,
@@ -25,8 +22,6 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.saga.history.temporal_queries import initial_state
-from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.workflow_helpers import workflow_logger
 
 _INTERVAL = 0.5
@@ -162,27 +157,3 @@ class _EmptySignalAndUpdateInbound(WorkflowInboundInterceptor):
         if input.update.startswith(_OUR_PREFIX) and not input.args:
             raise ApplicationError(f"the update {input.update} needs an argument")
         return await super().handle_update_handler(input)
-
-
-class PlannedSagaStartInterceptor(ClientInterceptor):
-    """Starts a planned saga under an id that was never used, and with its search attributes already set.
-
-    The saga would otherwise publish those attributes itself, which costs Temporal another write.
-    """
-
-    @override
-    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
-        return _PlannedSagaStartOutbound(next)
-
-
-class _PlannedSagaStartOutbound(OutboundInterceptor):
-    @override
-    async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
-        plan = input.args[0] if input.workflow == PLANNED_SAGA and input.args else None
-        if plan is not None:
-            # A start that is repeated, say after a lost response, must not place the order twice.
-            input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
-        # A caller may pass the plan as plain JSON, or choose its own attributes. The saga then publishes ours itself.
-        if isinstance(plan, Plan) and input.search_attributes is None:
-            input.search_attributes = initial_state(input.id, plan.options, plan.principal)
-        return await super().start_workflow(input)

@@ -29,7 +29,6 @@ from countermand.payloads.converter import data_converter
 from countermand.runtime.interceptors import (
     BlockedLoopWatchdog,
     EmptySignalAndUpdateFilter,
-    PlannedSagaStartInterceptor,
 )
 from countermand.runtime.temporal_internals import mark_as_shut_down, name_in_sandbox
 from countermand.runtime.worker_versioning import upgrading_runner
@@ -59,7 +58,6 @@ from countermand.saga.revocation.job import (
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.saga.workflows.application_saga import ApplicationSaga
-from countermand.saga.workflows.planned_saga import PlannedSaga
 from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
@@ -109,10 +107,9 @@ class CountermandPlugin(SimplePlugin):
 
     Example::
 
-        plan = Plan(steps=(PlannedStep(tool="book_flight", args={"city": "Oslo"}),))
         client = await Client.connect(address, plugins=[CountermandPlugin(Toolset(book_flight))])
         async with Worker(client, task_queue="orders"):
-            report = await client.execute_workflow(PlannedSaga.run, plan, id="trip-8", task_queue="orders")
+            ...  # Add your own workflows to the worker: see workflow_saga.
     """
 
     def __init__(
@@ -150,7 +147,6 @@ class CountermandPlugin(SimplePlugin):
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
             workflows=[
-                PlannedSaga,
                 ApplicationSaga,
                 RelayedTurn,
                 GraphTurn,
@@ -195,7 +191,6 @@ class CountermandPlugin(SimplePlugin):
             ],
             interceptors=[
                 ToolsetInterceptor(served),
-                PlannedSagaStartInterceptor(),
                 EmptySignalAndUpdateFilter(),
                 self._watchdog,
                 # These three kinds are interceptors so that code which has only a client or a workflow can find them.

@@ -194,7 +194,7 @@ async def acheck(
     Args:
         subject: A wrapped graph, or a name that ``--graph`` takes; or a ``Countermand``, to check other code.
         messages: The user's messages, or whole inputs of the graph as JSON values. A text also answers an interrupt.
-            For a ``Countermand``: functions, sync or async, that run a transaction, a plan or a conversation's turn.
+            For a ``Countermand``: functions, sync or async, that run a transaction or a conversation's turn.
         state: Returns what is in effect at the providers, such as their rows by id, without logs and cancelled rows.
             By default the tools' ``list_effects`` and probes are asked, which see only the effects with a step's key.
         stage: Prepares the providers before each run.

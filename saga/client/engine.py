@@ -69,19 +69,19 @@ class ClientEngine(ABC):
         return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
 
     @asynccontextmanager
-    async def admitted(self) -> AsyncGenerator[bool]:
+    async def admitted(self) -> AsyncGenerator[None]:
         """On any loop, wait until a saga may begin, and hold its permit for the body. Raises ``Overloaded``.
 
         Permits exist only on the engine's loop. So a coroutine there holds the permit, and two futures connect it with
-        the body. Yields whether Temporal is congested.
+        the body.
         """
-        entered = Future[bool]()
+        entered = Future[None]()
         accepted = Future[None]()
 
         async def hold_permit() -> None:
             permit = await self.admission.enter(is_new=True)
             with permit.sending():
-                entered.set_result(self.admission.is_congested)
+                entered.set_result(None)
                 await asyncio.wrap_future(accepted)
 
         holding = asyncio.wrap_future(self.submit(hold_permit()))
@@ -90,7 +90,7 @@ class ClientEngine(ABC):
             if holding.done():
                 # It ends this early only with an error, such as ``Overloaded``, which this raises.
                 holding.result()
-            yield entered.result()
+            yield
         except BaseException:
             holding.cancel()
             raise

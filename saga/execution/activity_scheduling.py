@@ -1,6 +1,6 @@
 """The activities of a step, as its workflow schedules them: price, read, forward call, probe and undo.
 
-This module chooses their task queues, timeouts and retries. A step of a plan can run on any worker. A step of a user's
+This module chooses their task queues, timeouts and retries. A workflow's step can run on any worker. A step of a user's
 graph has a ``queue``: that of the process which runs the graph, and so has the tool's code and its environment. The
 call itself runs only there. Its read, probe and undo prefer that process, and go to any other once it is gone.
 

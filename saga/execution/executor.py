@@ -125,13 +125,6 @@ class SagaExecutor:
         cancelled = self.cancel_cause() is not None and not self._ledger.pivoted
         return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
 
-    def expect_irreversible(self, steps: int | None) -> None:
-        """Set how many irreversible steps a plan has. A saga that is stopped between them needs attention.
-
-        Without a plan, the remaining steps are unknown: after its pivot, a saga commits only by reaching its end.
-        """
-        self._ledger.planned_irreversible = steps
-
     def record_undeclared(self, tools: tuple[str, ...]) -> None:
         """Set the tools that have run outside the saga, which the cause of a rollback names."""
         self._ledger.undeclared = tools

@@ -61,7 +61,6 @@ class SagaLedger:
         principal: On whose behalf it runs.
 
     Attributes:
-        planned_irreversible: For a fixed plan, how many irreversible steps it has; None for any other saga.
         failure: The first cause that has failed the saga. From then on it can only be rolled back.
         continues_kept: The saga continues a run whose earlier calls another saga has kept.
         undeclared: The tools that have run outside the saga, and that no rollback undoes.
@@ -78,7 +77,6 @@ class SagaLedger:
         self.journal = AuditJournal(saga_id, principal)
         self.locks = StepLocks()
         self.state = SagaState.OPEN
-        self.planned_irreversible: int | None = None
         self.failure: RollbackCause | None = None
         self.continues_kept = False
         self.undeclared: tuple[str, ...] = ()

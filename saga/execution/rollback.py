@@ -30,20 +30,14 @@ from countermand.saga.execution.undo import rollback_state, undo_step, waiting_u
 from countermand.saga.model.activity_inputs import RESERVE_LIMIT, ProbeOutput
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.model.reports import CauseKind, SagaState
-from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
-
-_FORBID_COMMIT = {CauseKind.BUG, CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
-"""A saga that has stopped for one of these causes never counts as committed, even if all its steps are done.
-
-With these causes its own code or its policy has objected. A cancel or a termination has only interrupted it.
-"""
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import CallOutcome, ProbeAnswer
 
 
 async def roll_back(ledger: SagaLedger) -> None:
-    """Undo a saga. Past its pivot, where nothing may be undone, end it as committed or as needing attention."""
-    orphans = await _find_outcomes(ledger)
-    await _undo_unless_pivoted(ledger, orphans)
+    """Undo a saga. Past its pivot, where nothing may be undone, end it as needing attention."""
+    await _find_outcomes(ledger)
+    await _undo_unless_pivoted(ledger)
 
 
 async def keep_finished(ledger: SagaLedger) -> None:
@@ -52,13 +46,13 @@ async def keep_finished(ledger: SagaLedger) -> None:
     Say a run has written a.txt, and dies while it writes b.txt. Then a.txt stays, b.txt is restored, and the saga is
     ``kept``. A call that waits in the outbox is dropped, since only a run that reaches its end may send it.
     """
-    orphans = await _find_outcomes(ledger)
+    await _find_outcomes(ledger)
     finished = [step for step in ledger.steps if step.is_finished]
     # A reservation against a daily limit is only bookkeeping, and not worth keeping by itself.
     has_effects = ledger.continues_kept or any(step.tool.name != RESERVE_LIMIT for step in finished)
     if ledger.failure is None or not has_effects:
         # There is nothing to keep, so this is an ordinary rollback.
-        await _undo_unless_pivoted(ledger, orphans)
+        await _undo_unless_pivoted(ledger)
         return
 
     ledger.keep(finished, ledger.failure)
@@ -72,11 +66,10 @@ async def keep_finished(ledger: SagaLedger) -> None:
     ledger.enter(SagaState.KEPT if state is SagaState.COMPENSATED else state)
 
 
-async def _find_outcomes(ledger: SagaLedger) -> list[SagaStep]:
+async def _find_outcomes(ledger: SagaLedger) -> None:
     """Stop the running steps, and probe the irreversible steps, whose outcomes decide whether anything is undone.
 
-    Returns:
-        The orphans: steps of the runs before a reset that this run has not repeated. They are added to the ledger.
+    This also adds the orphans to the ledger: steps of the runs before a reset that this run has not repeated.
     """
     await _stop(ledger.steps)
 
@@ -95,7 +88,6 @@ async def _find_outcomes(ledger: SagaLedger) -> list[SagaStep]:
         record_probe(step, await _probe_while_it_may_lag(step), unanswered_since=began)
         # If the probe says that the call is pending, the rollback does not wait for it.
         step.stop_polling()
-    return orphans
 
 
 async def _probe_while_it_may_lag(step: SagaStep) -> ProbeOutput:
@@ -108,7 +100,7 @@ async def _probe_while_it_may_lag(step: SagaStep) -> ProbeOutput:
     return probed
 
 
-async def _undo_unless_pivoted(ledger: SagaLedger, orphans: list[SagaStep]) -> None:
+async def _undo_unless_pivoted(ledger: SagaLedger) -> None:
     """Undo all steps if the saga is before its pivot. Otherwise undo nothing, and only choose the saga's state."""
     if not ledger.pivoted:
         await undo_all_steps(ledger)
@@ -127,9 +119,7 @@ async def _undo_unless_pivoted(ledger: SagaLedger, orphans: list[SagaStep]) -> N
         if pivot.undo.watched_since:
             # Nothing is undone either way. But the watch continues, so no operator has to find out whether it landed.
             pivot.undo.schedule()
-    # An orphan is an effect that this run did not choose, so it needs an operator.
-    is_committed = not orphans and _is_complete(ledger)
-    ledger.enter(SagaState.COMMITTED if is_committed else SagaState.NEEDS_ATTENTION)
+    ledger.enter(SagaState.NEEDS_ATTENTION)
 
 
 def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
@@ -145,32 +135,6 @@ def _awaits_probe(step: SagaStep, ledger: SagaLedger) -> bool:
     # A probe that could not reach its provider is retried in the background, for the duration ``heal_for``.
     is_probe_retried = step.forward.probe_unavailable and bool(ledger.options.heal_for)
     return is_watched or is_probe_retried
-
-
-def _is_complete(ledger: SagaLedger) -> bool:
-    """Whether a saga that was stopped after its pivot counts as committed all the same.
-
-    Only a fixed plan can, for example if it is cancelled just after its last email. For an agent, it is unknown which
-    calls would have followed.
-    """
-    if ledger.planned_irreversible is None:
-        return False
-    done = [step for step in ledger.steps if step.forward.outcome is CallOutcome.DONE]
-    # Unlike ``SagaStep.irreversible``, this includes a call that ``once_per`` did not repeat, since the plan counts it.
-    irreversible_done = [step for step in done if step.tool.effect is EffectKind.IRREVERSIBLE]
-    if len(irreversible_done) < ledger.planned_irreversible:
-        return False
-
-    if any(step.forward.outcome is CallOutcome.UNKNOWN and not step.leaves_no_effect for step in ledger.steps):
-        return False
-
-    cause = ledger.failure
-    if cause is None:
-        return True
-    if cause.kind in _FORBID_COMMIT:
-        return False
-    # The step that has failed the saga may have been found done since.
-    return all(step.forward.outcome is CallOutcome.DONE for step in ledger.steps if step.no == cause.step_no)
 
 
 async def undo_all_steps(ledger: SagaLedger) -> None:

@@ -32,7 +32,6 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
 from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, UNFINISHED, ReplacedCall, Residual, RollbackCause, SagaState
 from countermand.saga.model.types import (
     FrozenModel,
@@ -49,8 +48,6 @@ APPLICATION_SAGA = "ApplicationSaga"
 APPLICATION_WORKFLOWS = {APPLICATION_SAGA, "GraphTurn"}
 """The workflows of graphs and blocks. Each of their calls brings a description of its tool."""
 
-OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
-"""Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CLOSES_WITHIN = 3.0
 """Seconds to wait for a committed saga's workflow to close. With a worker, it waits at most 2 s for the audit log."""
@@ -145,14 +142,12 @@ def inherit(own: SagaOptions, options: SagaOptions) -> SagaOptions:
 async def _options_of(client: Client, saga_id: str) -> SagaOptions:
     """The options that a saga was started with, from its history or else its record; the defaults if unknown."""
     first = await if_found(_first_event(client, saga_id))
-    if first is None:
+    started = first.workflow_execution_started_event_attributes if first else None
+    # A user's workflow passes its options in its code, not in its input.
+    if started is None or started.workflow_type.name not in APPLICATION_WORKFLOWS:
         closed = await read_closed(client, saga_id)
         return closed.options if closed else SagaOptions()
 
-    started = first.workflow_execution_started_event_attributes
-    if started.workflow_type.name not in OWN_WORKFLOWS:
-        # A user's workflow passes its options in its code, not in its input.
-        return SagaOptions()
     start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
     return SagaOptions.model_validate(start[0].get("options", {}))
 

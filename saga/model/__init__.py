@@ -1,4 +1,4 @@
-"""The values that all layers share: tools, plans, outcomes, reports and errors.
+"""The values that all layers share: tools, outcomes, reports and errors.
 
 May import no other package of Countermand.
 """

@@ -123,7 +123,7 @@ class Limits(FrozenModel):
 
 
 class Policy(FrozenModel):
-    """The rules for a saga's calls; the same for a graph, a plan and ``transaction()``.
+    """The rules for a saga's calls; the same for a graph, a workflow and ``transaction()``.
 
     The default policy has no limits, but enforces everything that the tools declare.
 

@@ -102,7 +102,7 @@ class Execution:
             for a failing undo, nor makes the undos of earlier steps wait when it fails.
         on_failure: What follows a call that has failed for another reason than a refusal: ``rollback``, the default for
             an effect, or ``continue``, the default for a read. A saga continues only once the call is known to have
-            left no effect. A plan continues only if this is declared, and then can't use the result in a later step.
+            left no effect.
         parallel: With False, a call runs alone: after the calls before it in the model's message, and before the
             declared effects that follow it.
         after: The tools whose calls in the same message must succeed before this one starts, in whichever order the

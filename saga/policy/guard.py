@@ -1,4 +1,4 @@
-"""The guard applies a saga's policy. Graphs, plans and workflow code all turn their calls into steps through it.
+"""The guard applies a saga's policy. Graphs and workflow code both turn their calls into steps through it.
 
 A call passes three stages:
 
@@ -228,7 +228,7 @@ class PolicyGuard:
                 return "approval.lifted"
         return "allowlist"
 
-    async def clear(self, admitted: AdmittedCall, *, withdrawn: Callable[[], bool] = lambda: False) -> None:
+    async def _clear(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> None:
         """Wait for a step's approval and for its share of the daily limit.
 
         Args:
@@ -250,7 +250,7 @@ class PolicyGuard:
     async def call(
         self, admit: Callable[[], Awaitable[AdmittedCall]], withdrawn: Callable[[], bool] = lambda: False
     ) -> BaseModel:
-        """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``run``.
+        """Admit and run a call that may overlap with others; admission is in order of arrival. Raises as ``_run``.
 
         ``withdrawn`` returns whether the caller has stopped waiting, as when a graph has cancelled the call.
         """
@@ -265,11 +265,11 @@ class PolicyGuard:
             async with self._admitting:
                 admitted = await admit()
             open_call.step = admitted.step
-            await self.clear(admitted, withdrawn=withdrawn)
+            await self._clear(admitted, withdrawn)
             if admitted.step.irreversible and not await open_call.others_succeed():
-                # ``run`` makes no call for a refused step, and raises the refusal.
+                # ``_run`` makes no call for a refused step, and raises the refusal.
                 admitted.refuse(PARALLEL_FAILED)
-            return await self.run(admitted, withdrawn)
+            return await self._run(admitted, withdrawn)
         except ApprovalRequired:
             open_call.deferred = True
             raise
@@ -280,16 +280,14 @@ class PolicyGuard:
                 # Otherwise later effects would wait forever for this step to start.
                 admitted.refuse("not run, because its caller stopped waiting")
 
-    async def run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
-        """Wait for a step's approval, daily limit and predecessors, then make its call and return the result.
+    async def _run(self, admitted: AdmittedCall, withdrawn: Callable[[], bool]) -> BaseModel:
+        """Wait for a cleared step's predecessors, then make its call and return the result.
 
         Raises:
             ToolRefused: The call had no effect.
             ToolUnavailable: A call that is allowed to fail could not be made.
             SagaFailed: The saga can only be rolled back now.
         """
-        # ``call`` and plans have cleared their steps already. For those, this waits for nothing more.
-        await self.clear(admitted)
         await self._wait_for_payments(admitted)
         await self._wait_for_earlier_effects(admitted, withdrawn)
         await self.saga.wait_for_undos()

@@ -47,7 +47,6 @@ from countermand.saga.history.temporal_queries import (
 )
 from countermand.saga.model.errors import DECLARE_RESTORE, CountermandError
 from countermand.saga.model.ids import BATCH_TYPE, COMPLETION, LATE, RESIDUALS, saga_id_of
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaState
 from countermand.saga.model.types import ANONYMOUS, FrozenModel, SagaOptions, StepContext
 from countermand.saga.records.store import append_closed, records_of
@@ -63,7 +62,7 @@ _STARTERS = ("ChatSession", "SessionTurn", "RelayedTurn", BATCH_TYPE, "Revocatio
 
 _UNDER_WAY = (
     "ExecutionStatus = 'Running' AND (SagaState IN ('open', 'compensating', 'needs_attention') "
-    f"OR WorkflowType IN {(*_STARTERS, PLANNED_SAGA, 'UndoSaga', 'ResidualsWorkflow')} "
+    f"OR WorkflowType IN {(*_STARTERS, 'UndoSaga', 'ResidualsWorkflow')} "
     f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
 )
 

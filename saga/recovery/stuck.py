@@ -48,7 +48,6 @@ WORKFLOW_TYPES = (
     "Janitor",
     "LimitsWorkflow",
     "LocksWorkflow",
-    "PlannedSaga",
     "RelayedTurn",
     "ResidualsWorkflow",
     RETRY_ACTIVITY,

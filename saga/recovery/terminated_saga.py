@@ -20,12 +20,9 @@ from countermand.saga.history.runs import (
     describe_workflow,
     inherited_options,
 )
-from countermand.saga.history.temporal_queries import read_start_input
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ids import workflow_ids_of
-from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.reports import UNFINISHED, CauseKind, RollbackCause, SagaState
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.residuals_client import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.saga_reader import deciding_run, final_state
@@ -50,7 +47,6 @@ class SagaWorkflowStatuses:
     state: SagaState | None = None
     task_queue: str = ""
     run_id: str = ""
-    workflow_type: str = ""
     returned: bool = False
     held: bool = False
 
@@ -133,18 +129,9 @@ async def read_snapshot(client: Client, saga_id: str) -> SagaWorkflowStatuses:
         state=final_state(saga, recovery) if saga else None,
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
-        workflow_type=saga.workflow_type if saga else "",
         returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
         held=residuals is not None and await was_held(client, saga_id),
     )
-
-
-async def _planned_irreversible(client: Client, saga_id: str, workflow_type: str, tools: Toolset) -> int | None:
-    """How many irreversible steps make the saga complete; None if only its own code could tell."""
-    if workflow_type != PLANNED_SAGA:
-        return None
-    plan = await read_start_input(client, saga_id, Plan)
-    return plan.irreversible_steps(tools)
 
 
 async def _roll_back(client: Client, saga_id: str, statuses: SagaWorkflowStatuses, options: SagaOptions) -> bool:
@@ -161,7 +148,6 @@ async def _roll_back(client: Client, saga_id: str, statuses: SagaWorkflowStatuse
         closed_as=status,
         found=statuses.state or SagaState.OPEN,
         run_id=statuses.run_id,
-        planned_irreversible=await _planned_irreversible(client, saga_id, statuses.workflow_type, tools),
     )
     reason = f"the saga's workflow was {status}"
     # ``slim`` drops large arguments and results, which the undos then read from the histories.

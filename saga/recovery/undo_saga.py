@@ -60,8 +60,6 @@ class RecoveryTrigger(FrozenModel):
     closed_as: str = Field(description="The status of the saga's workflow, in lower case.")
     found: SagaState = Field(description="The saga's state when its workflow closed.")
     run_id: str = Field(default="", description="The newest run of the saga's workflow when its histories were read.")
-    # For a fixed plan, its number of irreversible steps. If all of them are done, the recovery can commit the saga.
-    planned_irreversible: int | None = None
 
 
 class RevocationJobRef(FrozenModel):
@@ -102,7 +100,6 @@ class UndoSaga:
         if isinstance(why, RevocationTrigger):
             self._record_revocation(why, start.reason)
         else:
-            self._saga.expect_irreversible(why.planned_irreversible)
             self._saga.journal.record_recovery(why.closed_as, why.found)
             self._saga.journal.record_recovered_steps(steps)
 

@@ -7,7 +7,6 @@ these sagas and for those that a client drives: it turns each kind of exception 
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from typing import cast
 
 from temporalio import workflow
@@ -28,8 +27,6 @@ from countermand.saga.policy.limits import SessionPolicyState
 
 STATUS = "countermand.status"
 """The query that returns a saga's report."""
-
-_current: ContextVar[PolicyGuard] = ContextVar("guard")
 
 
 class WorkflowSaga:
@@ -125,18 +122,6 @@ async def workflow_saga(
         yield WorkflowSaga(guard)
 
 
-def current_guard() -> PolicyGuard:
-    """The guard of the ``workflow_saga`` around the caller. Raises ``ApplicationError`` if there is none."""
-    guard = _current.get(None)
-    if guard is None:
-        raise ApplicationError(
-            "the call is outside a transaction: run the agent inside 'async with workflow_saga()'",
-            type="NoTransaction",
-            non_retryable=True,
-        )
-    return guard
-
-
 @asynccontextmanager
 async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
     """Commit the guard's saga when the body ends, or roll it back if it raises. Raises as ``workflow_saga``."""
@@ -150,7 +135,6 @@ async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
             non_retryable=True,
         )
     saga = guard.saga
-    _current.set(guard)
     workflow.set_query_handler(STATUS, guard.report)
     guard.approvals.register_handlers()
 
@@ -176,7 +160,7 @@ async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
     except (Exception, workflow.ContinueAsNewError) as error:  # noqa: BLE001 - rolled back, logged and raised again
         if (failed := _saga_failure(error)) is not None:
             await _roll_back(saga, failed.cause, error)
-            # That has raised, unless the saga has committed after its pivot.
+            # That has raised, unless the saga had already committed.
             return
         # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
         # continue as new.
@@ -210,7 +194,7 @@ def _saga_failure(error: BaseException) -> SagaFailed | None:
 
 
 async def _roll_back(saga: SagaExecutor, cause: RollbackCause, error: BaseException) -> None:
-    """Roll a saga back, and raise ``SagaRolledBack``. A saga past its pivot may commit instead, and raises nothing."""
+    """Roll a saga back, and raise ``SagaRolledBack``. If it has already committed, raise nothing."""
     report = await saga.rollback(cause)
     if report.state is not SagaState.COMMITTED:
         raise SagaRolledBack(report) from error

@@ -16,7 +16,7 @@ PUBLIC = {
     "countermand": """
         AnswerConflict Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
         FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
-        Monitoring NothingToResume Overloaded PartlyDone Pending Plan PlannedStep Policy Principal ProbeResult
+        Monitoring NothingToResume Overloaded PartlyDone Pending Policy Principal ProbeResult
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
         ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
         read_only restorable AccessDenied TenantScope
@@ -29,7 +29,7 @@ PUBLIC = {
         Cipher ContextCache RedisConnection SessionFeed
     """,
     "countermand.saga": """
-        AuditLog CauseKind CompensationStatus Conflict FieldDifference NoTransaction PlannedSaga PolicyRefused
+        AuditLog CauseKind CompensationStatus Conflict FieldDifference NoTransaction PolicyRefused
         SagaFailed SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """

@@ -12,7 +12,7 @@ import pytest
     [
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
         (
-            "countermand.saga.workflows.planned_saga",
+            "countermand.saga.workflows.user_workflow",
             {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"},
         ),
         ("countermand.tools.decorators", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),

@@ -273,7 +273,7 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     """The arguments that a model chooses, and that the saga records."""
     schema = tool.tool_call_schema
     if isinstance(schema, type) and issubclass(schema, BaseModel):
-        # LangChain's model ignores unknown arguments, so a misspelled one in a plan would silently get its default.
+        # LangChain's model ignores unknown arguments, so a misspelled one would silently get its default.
         # A subclass would inherit the JSON schema that LangChain has cached.
         fields: dict[str, Any] = {name: (field.annotation, field) for name, field in schema.model_fields.items()}
         config = schema.model_config | ConfigDict(extra="forbid")
@@ -327,7 +327,7 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 def _forward(
     tool: BaseTool, parameters: InjectedStepParameters, results: ResultSerializer, declared: ToolDeclaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """Build the function that runs the tool on a worker, without a graph: for plans and the outbox."""
+    """Build the function that runs the tool on a worker, without a graph: for workflows and the outbox."""
     from_graph = _filled_by_graph(tool)
     run = on_application_loop(run_detached) if is_async(tool) else run_detached
 

@@ -147,7 +147,7 @@ class ToolActivities:
     """The activities of an application's tools. They are dynamic, since tools are declared while the workers run.
 
     Attributes:
-        registry: The tools for plans, and for the calls of other processes.
+        registry: The tools for users' workflows, and for the calls of other processes.
         dispatchers: The calls that wait in this process, by the id of their request.
         used: By saga and name, the tool objects that this process has called and may have to undo.
         contexts: By saga and request, the contexts of those calls.

@@ -278,7 +278,7 @@ def _outcome(entries: Iterable[AuditEntry]) -> TurnOutcome | None:
                 in_effect.discard(entry.step_no)
             case CloseEntry():
                 # The outcome "no effect" exists only for a turn, which we recognize by an agent's decision. Any other
-                # saga, such as a plan, is called committed even if it has changed nothing.
+                # saga, such as a workflow's, is called committed even if it has changed nothing.
                 no_write_remains = writes.isdisjoint(in_effect)
                 return turn_outcome_of(entry.state, no_effect=has_agent and no_write_remains)
             case _:

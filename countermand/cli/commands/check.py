@@ -3,16 +3,13 @@
 import asyncio
 import json
 import sys
-from functools import partial
-from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from countermand.agents.chat.runtime_context import context_for
-from countermand.application.client import Countermand
 from countermand.cli.options.graphs import choose_application, default_graph
-from countermand.cli.options.sagas import checked_id, configured_tools, imported_function, local_user
+from countermand.cli.options.sagas import checked_id, imported_function, local_user
 from countermand.cli.terminal.console import (
     ERROR,
     USAGE,
@@ -23,9 +20,7 @@ from countermand.cli.terminal.console import (
     stderr,
     stdout,
 )
-from countermand.saga.model.plan import Plan
 from countermand.saga.model.types import Principal
-from countermand.settings import Settings
 from countermand.testing.fault_check import CheckFailed, FaultTrial, acheck
 from countermand.testing.fault_injection import InjectedFault
 from countermand.testing.harness import prepare_graph
@@ -43,9 +38,6 @@ async def check(
     inputs: Annotated[
         list[str] | None, Parameter(name="--input", help="Instead of messages: a whole input of the graph, as JSON.")
     ] = None,
-    plan: Annotated[
-        Path | None, Parameter(help="Instead of a graph: a Plan as JSON, with the tools of COUNTERMAND_APP.")
-    ] = None,
     state: Annotated[
         str | None,
         Parameter(help="MODULE:FUNCTION that returns what is in effect at your providers. Default: ask the probes."),
@@ -60,26 +52,16 @@ async def check(
     json_output: Json = False,
 ) -> int:
     """Check a conversation; returns the exit code."""
-    sources = [source for source in (message, inputs, plan) if source]
-    if len(sources) != 1 or (plan and graph):
-        raise CommandError("pass a graph with -m TEXT or with --input JSON; or only --plan FILE", USAGE)
+    if bool(message) == bool(inputs):
+        raise CommandError("pass a graph with -m TEXT or with --input JSON", USAGE)
 
-    if plan is not None:
-        tools = configured_tools(Settings())
-        # The toolset brings its lifespans, and ``declared`` the tools that its application has registered later.
-        sagas = Countermand(tools, *tools.declared, name="check")
-        plan_json = await asyncio.to_thread(plan.read_bytes)
-        run_plan = partial(sagas.arun_plan, Plan.model_validate_json(plan_json))
-        run = partial(acheck, sagas, run_plan)
-    else:
-        chosen = graph or default_graph() or "langgraph.json"
-        turns = message or [_parsed(given) for given in inputs or ()]
-        sagas, loaded, name = choose_application(chosen)
-        if loaded is None:
-            raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
-        context = context_for(loaded.context_schema, Principal(user=checked_id("--user", user or local_user())))
-        # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
-        run = partial(acheck, prepare_graph(loaded, sagas, served=bool(message)), *turns, context=context)
+    turns = message or [_parsed(given) for given in inputs or ()]
+    sagas, loaded, name = choose_application(graph or default_graph() or "langgraph.json")
+    if loaded is None:
+        raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
+    context = context_for(loaded.context_schema, Principal(user=checked_id("--user", user or local_user())))
+    # With ``-m``, the graph gets chat messages, as it would on a worker. With ``--input``, it gets its own input.
+    prepared = prepare_graph(loaded, sagas, served=bool(message))
 
     read_state = imported_function("--state", state)
     prepare = imported_function("--stage", stage)
@@ -90,8 +72,15 @@ async def check(
     if not yes:
         await asyncio.to_thread(_confirm)
     try:
-        report = await run(
-            state=read_state, stage=prepare, edit=persons_edit, faults=fault or [*InjectedFault], progress=_show
+        report = await acheck(
+            prepared,
+            *turns,
+            context=context,
+            state=read_state,
+            stage=prepare,
+            edit=persons_edit,
+            faults=fault or [*InjectedFault],
+            progress=_show,
         )
     except CheckFailed as failed:
         # A test fails by this error. The command shows its report, and fails by the exit code.

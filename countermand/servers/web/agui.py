@@ -287,7 +287,7 @@ def _interrupt(request: ApprovalRequest) -> Interrupt:
     return Interrupt(
         id=f"{request.id}@{request.digest}",
         reason="approval",
-        message=f"{request.agent or 'The plan'} wants to call {request.tool}.{cost} Undo: {request.undo}",
+        message=f"{request.agent or 'The saga'} wants to call {request.tool}.{cost} Undo: {request.undo}",
         tool_call_id=request.id,
         response_schema=AgUiResumePayload.model_json_schema(),
         expires_at=request.expires.isoformat(),

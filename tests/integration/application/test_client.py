@@ -1,4 +1,4 @@
-"""Chats, plans, reports, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
+"""Chats, blocks, reports, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
 from temporalio.client import Client
 
-from countermand import Countermand, Plan, PlannedStep, SagaRolledBack, compensable
+from countermand import Countermand, SagaRolledBack, compensable
 from countermand.operations import revoke
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import revoked_among
@@ -44,15 +44,17 @@ def _nothing_lent() -> None:
     LENT.clear()
 
 
-async def test_a_chat_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
+async def test_a_chat_and_a_block_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
     model = ScriptedModel.calling("lend_title", {"title": "Dune"})
     clerk = clerk_with(lend_title, model=model)
-    plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
 
     with Countermand(lend_title, name="library", settings=sagas.settings) as library:
         turn = library.chat(library.serve(clerk, name="clerk")).say("Dune, please")
-        loan = library.run_plan(plan, idempotency_key="loan")
-        assert library.run_plan(plan, idempotency_key="loan") == loan == library.report(loan.id)
+        with library.transaction(idempotency_key="loan") as loan:
+            lend_title("Emma")
+        with library.transaction(idempotency_key="loan") as repeat:
+            lend_title("Emma")
+        assert repeat.report == loan.report == library.report(loan.id)
         assert (turn.text, LENT) == ("Done.", ["Dune", "Emma"])
 
         library.revoke(turn.saga.id, by="grace", reason="lent twice")

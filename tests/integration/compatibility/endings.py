@@ -6,19 +6,19 @@ from dataclasses import dataclass
 
 from temporalio.client import Client
 
-from countermand import Plan, PlannedStep
 from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedSaga
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.saga.revocation.client import revoke
 from countermand.testing import servers
 from countermand.testing.servers import until
+from countermand.tools.loading import load_tools
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 
 QUEUE = "golden"
@@ -137,7 +137,7 @@ ENDINGS: dict[str, Callable[[Recorder, str], Awaitable[None]]] = {
 async def recorder_on_new_servers() -> AsyncGenerator[Recorder]:
     """Servers and a worker."""
     async with (
-        servers.temporal_local() as client,
+        servers.temporal_local(PlansPlugin(load_tools())) as client,
         serve_world() as served,
         providers_at(served.url),
         build_worker(client, task_queue=QUEUE),

@@ -19,8 +19,6 @@ from countermand import (
     Limit,
     Limits,
     Money,
-    Plan,
-    PlannedStep,
     Policy,
     SagaReport,
     SagaRolledBack,
@@ -30,7 +28,6 @@ from countermand import (
 )
 from countermand.operations import StepCompletion, complete
 from countermand.runtime.client import options_of
-from countermand.saga import PlannedSaga
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.locks.service import shard_of
 from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
@@ -38,6 +35,7 @@ from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
 
 HOUR = timedelta(hours=1)
@@ -54,6 +52,9 @@ def buy_ticket(what: str) -> str:
     """Buy a ticket."""
     return what
 
+
+OWN_QUEUE = "golden-workflows"
+"""The queue of the worker for ``PlannedSaga``, which an application's workers don't have."""
 
 TOOLS = Toolset(SLOW_BANK, take_seat, buy_ticket)
 
@@ -74,7 +75,7 @@ def _plan(*calls: str) -> Plan:
 
 async def _run(sagas: Countermand, plan: Plan, saga_id: str) -> SagaReport:
     plan, client = plan.model_copy(update={"options": options_of(sagas.settings)}), await sagas.client()
-    return await client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=sagas.task_queue)
+    return await client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=OWN_QUEUE)
 
 
 async def _ids_of(client: Client, workflow_type: str) -> list[str]:

@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from temporalio.api.namespace.v1 import NamespaceConfig
 from temporalio.api.workflowservice.v1 import UpdateNamespaceRequest
 from temporalio.client import Client
+from temporalio.worker import Worker
 
 from countermand import Countermand, SagaRolledBack
 from countermand.agents.langgraph.transaction.run_recorder import read_runs
@@ -31,10 +32,11 @@ from tests.integration.compatibility.deployment import (
 from tests.integration.compatibility.endings import ENDINGS, QUEUE, recorder_on_new_servers
 from tests.integration.compatibility.frozen import MANIFEST, checksum, manifest_of
 from tests.integration.compatibility.interface import interface
-from tests.integration.compatibility.long_sagas import LONG_SAGAS, TOOLS
+from tests.integration.compatibility.long_sagas import LONG_SAGAS, OWN_QUEUE, TOOLS
 from tests.integration.compatibility.travel import AGENCY, CENTURY, thread
 from tests.support.histories.files import SagaHistories, export_histories
 from tests.support.own_graphs import settings_for
+from tests.support.plans import PlannedSaga
 
 MESSAGES = {
     "committed": "book:flight book:hotel",
@@ -61,7 +63,10 @@ async def record_histories(histories: Path, scratch: Path) -> None:
             await recorder.world.reset()
             await run_to_end(recorder, f"golden-{name}")
             await save(recorder.client, name, [f"golden-{name}"])
-        async with Countermand(TOOLS, name=QUEUE, settings=settings_for(recorder.client, scratch)) as sagas:
+        async with (
+            Countermand(TOOLS, name=QUEUE, settings=settings_for(recorder.client, scratch)) as sagas,
+            Worker(await sagas.client(), task_queue=OWN_QUEUE, workflows=[PlannedSaga]),
+        ):
             for name, run in LONG_SAGAS.items():
                 await save(await sagas.client(), name, await run(sagas, f"golden-{name}"))
 

@@ -36,9 +36,9 @@ NOBODY_APPROVES = Policy(approval_within=MOMENT)
 ONE_PURCHASE = Policy(limits=Limits(saga=Limit(money=PRICE)))
 
 NO_MESSAGE: dict[str, str] = dict.fromkeys(
-    ("block", "plan", "own_workflow"), "code orders its own calls: there is no model's message"
+    ("block", "own_workflow"), "code orders its own calls: there is no model's message"
 )
-NO_GRAPH: dict[str, str] = dict.fromkeys(("block", "plan", "own_workflow"), "there is no graph to interrupt")
+NO_GRAPH: dict[str, str] = dict.fromkeys(("block", "own_workflow"), "there is no graph to interrupt")
 
 IN_GRAPH = ("as_node", "in_node", "in_served")
 SERVED = ("served", "in_served")
@@ -202,7 +202,6 @@ _EXECUTION = [
         "hold:a, tool:down, hold:b",
         calls("a", "down"),
         given=ONE_ATTEMPT,
-        no_subject={"plan": "it rolls back after a failed read by default"},
     ),
     not_for_reads("execution.lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{account}"}),
     not_for_reads(
@@ -303,7 +302,7 @@ _KEYWORDS = [
         # Without the earlier write, the last call would be a correction, which needs no option.
         "hold:a, tool:refused, tool:b",
         leaves("a", "b"),
-        no_subject={"plan": "it ends at a refusal", "own_workflow": "its code decides what follows a refusal"},
+        no_subject={"own_workflow": "its code decides what follows a refusal"},
     ),
     Case(
         "outbox",

@@ -23,23 +23,14 @@ from langgraph.types import Command
 from temporalio import workflow
 from typing_extensions import override
 
-from countermand import (
-    Countermand,
-    CountermandError,
-    Plan,
-    PlannedStep,
-    Policy,
-    SagaReport,
-    SagaRolledBack,
-    ToolRefused,
-    ToolUnavailable,
-)
+from countermand import Countermand, CountermandError, Policy, SagaReport, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
 from tests.integration.options.provider import Account, accounts
 from tests.integration.options.tools import in_thread, section, undecorated
 from tests.support.own_graphs import Scripted, chain
+from tests.support.plans import Plan, PlannedStep
 
 OWN_QUEUE = "own-workflows"
 
@@ -209,10 +200,6 @@ async def served(trial: Trial, message: str) -> None:
     await _serve(trial, trial.wrap(trial.app.agent), message)
 
 
-async def plan(trial: Trial, message: str) -> None:
-    trial.report = await trial.app.sagas.arun_plan(_plans[message])
-
-
 async def own_workflow(trial: Trial, message: str) -> None:
     client = await trial.app.sagas.client()
     trial.report = await client.execute_workflow(OwnWorkflow.run, _plans[message], id=message, task_queue=OWN_QUEUE)
@@ -263,4 +250,4 @@ def entry_points_of(option: str) -> tuple[EntryPoint, ...]:
         return (outermost, as_node, in_node, in_block, served, in_served)
     if option.startswith("transaction."):
         return (block, in_block, block_in_block, block_in_node)
-    return (sync_wrap, async_wrap, block, served, plan, own_workflow)
+    return (sync_wrap, async_wrap, block, served, own_workflow)

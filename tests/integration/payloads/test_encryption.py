@@ -31,7 +31,6 @@ from countermand.payloads.encryption import (
     key_id_of,
     load_cipher,
 )
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import SagaAuditEntries
 from countermand.saga.audit.keys import create_development_key
@@ -46,6 +45,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.audit.trails import order
 from tests.support.histories.divergences import find_divergences
 from tests.support.histories.files import export_histories
+from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.namespaces import new_namespace
@@ -120,7 +120,7 @@ async def without_key(temporal_local: Client) -> Client:
 @pytest.fixture
 async def encrypted(without_key: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """A worker and a client with a payload key."""
-    plugin = CountermandPlugin(SHARED, cipher=AesGcmCipher([OLD]))
+    plugin = PlansPlugin(SHARED, cipher=AesGcmCipher([OLD]))
     client = await Client.connect(
         without_key.service_client.config.target_host, namespace=without_key.namespace, plugins=[plugin]
     )
@@ -172,7 +172,7 @@ async def test_the_servers_own_note_about_a_cancelled_activity_is_read_but_is_no
 async def test_an_outage_of_the_database_is_reported_as_that(without_key: Client, tmp_path: Path) -> None:
     create_development_key(tmp_path)
     with closing(AuditLog.in_folder(tmp_path)) as log:
-        plugin = CountermandPlugin(SHARED, cipher=AesGcmCipher([OLD]), audit=log)
+        plugin = PlansPlugin(SHARED, cipher=AesGcmCipher([OLD]), audit=log)
         host = without_key.service_client.config.target_host
         client = await Client.connect(host, namespace=without_key.namespace, plugins=[plugin])
         log.engine.dispose()

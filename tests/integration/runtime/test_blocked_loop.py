@@ -6,9 +6,10 @@ import threading
 import pytest
 from temporalio.client import Client
 
-from countermand import FrozenModel, Guarantees, PlannedStep, SagaState, StepContext, UndoResult, compensable
+from countermand import FrozenModel, Guarantees, SagaState, StepContext, UndoResult, compensable
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from order_desk.testing import WorldUnderTest
+from tests.support.plans import PlannedStep
 from tests.support.served_tools import served
 
 

@@ -4,7 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand import CountermandPlugin, FrozenModel, PlannedStep, Toolset, irreversible
+from countermand import FrozenModel, Toolset, irreversible
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaAuditEntries
 from countermand.saga.model.default_timeouts import APPEND, RetryActivityInput
@@ -13,6 +13,7 @@ from countermand.saga.recovery.retry_activity import RetryActivity
 from countermand.saga.recovery.stuck import StuckCause, read_backlog, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.servers import until
+from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import DemoEnv, SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.servers.webhooks import webhook
@@ -30,7 +31,7 @@ async def wire_money() -> FrozenModel:
 
 async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
     with webhook() as hook:
-        plugin = CountermandPlugin(Toolset(wire_money), notify=[hook.url], site="https://shop.example/")
+        plugin = PlansPlugin(Toolset(wire_money), notify=[hook.url], site="https://shop.example/")
         async with servers.temporal_skipping(plugin) as server, build_worker(server.client, task_queue="bank"):
             env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
             saga = await env.start_plan(PlannedStep(tool="wire_money"))
@@ -56,6 +57,6 @@ async def test_an_append_that_keeps_failing_is_stuck(isolated_env: DemoEnv) -> N
 
 def test_an_invalid_url_is_rejected_without_being_shown(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(CountermandError, match="URL 2 of 2 is not valid") as rejected:
-        CountermandPlugin(Toolset(), notify=["json://localhost", "slak://secret-token"])
+        PlansPlugin(Toolset(), notify=["json://localhost", "slak://secret-token"])
 
     assert "secret" not in f"{rejected.value}{caplog.text}"

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from random import Random
 
-from countermand import Plan, PlannedStep
 from countermand.saga.model.tool_spec import ToolSpec
 from tests.integration.simulation.tools import NOTIFY, OUTBOX, PAGE, REVERSIBLE, TEXT, TOOLS
+from tests.support.plans import Plan, PlannedStep
 
 Filter = Callable[[ToolSpec], bool]
 

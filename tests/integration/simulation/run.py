@@ -17,10 +17,9 @@ from temporalio.client import (
 from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
-from countermand import Plan, SagaReport
+from countermand import SagaReport
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.residuals_workflow import ResidualsReport
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
@@ -31,6 +30,7 @@ from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS, is_recovera
 from tests.integration.simulation.worker import UnreliableCluster
 from tests.integration.simulation.workflow import replayed
 from tests.protocol.history import check_history
+from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.invariants import Judge
 from tests.support.sagas.scripted_saga import Do, Script
 from tests.support.temporal.clock import VirtualTimeLoop
@@ -145,7 +145,7 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
 
     # Not shared between seeds: they remember unfinished attempts by step key, and all seeds use the same keys.
     cluster = UnreliableCluster(activities_of(TOOLS.values()), client, faults)
-    saga = cluster.start(Start(_SAGA, PLANNED_SAGA, CONVERTER.payload_converter.to_payloads([plan])))
+    saga = cluster.start(Start(_SAGA, PlannedSaga.__name__, CONVERTER.payload_converter.to_payloads([plan])))
     saga.begin()
     if cancelled_after is not None:
         asyncio.get_running_loop().call_later(cancelled_after, saga.cancel)

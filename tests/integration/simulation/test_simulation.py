@@ -9,10 +9,11 @@ from random import Random
 
 import pytest
 
-from countermand import Plan, PlannedStep, SagaState
+from countermand import SagaState
 from tests.integration.simulation.faults import Faults, RequestFault
 from tests.integration.simulation.run import recovering_for, run, simulate
 from tests.integration.simulation.tools import BEHIND_GATEWAYS, NOTIFY, PAGE, REVERSIBLE
+from tests.support.plans import Plan, PlannedStep
 
 PARTS = 8
 """``make simulate`` runs them in parallel."""

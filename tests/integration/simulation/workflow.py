@@ -21,11 +21,11 @@ from temporalio.common import MetricMeter, Priority, TypedSearchAttributes
 from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
-from countermand.saga import PlannedSaga
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.ids import RESIDUALS
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.tools import TOOLS
+from tests.support.plans import PlannedSaga
 from tests.support.temporal.clock import now
 from tests.support.temporal.history import Turn
 

@@ -39,7 +39,6 @@ TESTS = """
 import pytest
 
 import app
-from countermand import Plan, PlannedStep
 
 
 @pytest.mark.parametrize("repeat", [1, 2])
@@ -55,7 +54,9 @@ def test_without_the_fixture(monkeypatch):
 async def use(sagas):
     async with sagas.transaction():
         app.book("car")
-    report = await sagas.arun_plan(Plan(steps=[PlannedStep(tool="book", args={"item": "hotel"})]))
+    async with sagas.transaction() as saga:
+        await app.book.ainvoke({"item": "hotel"})
+    report = await sagas.areport(saga.id)
     assert (report.state, app.BOOKED[-2:]) == ("committed", ["car", "hotel"])
 
 

@@ -7,7 +7,6 @@ import pytest
 from langgraph.prebuilt import ToolNode
 
 from countermand import Countermand, compensable
-from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.toolset import bound
 from countermand.settings import Settings
 from tests.support.own_graphs import chain, simulated_settings
@@ -36,7 +35,7 @@ def application(way: str, settings: Settings) -> Countermand:
 
 
 @pytest.mark.parametrize("way", ["constructor", "add", "wrap"])
-def test_a_registered_tool_is_revoked_elsewhere_and_called_by_plans(way: str, tmp_path: Path) -> None:
+def test_a_registered_tool_is_revoked_elsewhere(way: str, tmp_path: Path) -> None:
     MOORED.clear()
     settings = simulated_settings(tmp_path)
     with application(way, settings) as first, bound(REGION, "north"), first.transaction() as saga:
@@ -45,9 +44,8 @@ def test_a_registered_tool_is_revoked_elsewhere_and_called_by_plans(way: str, tm
 
     with application(way, settings) as second:
         second.revoke(saga.id, by="grace", reason="wrong berth")
-        second.run_plan(Plan(steps=(PlannedStep(tool="moor", args={"boat": "Maud"}),)))
 
-    assert {("home", "Maud")} == MOORED
+    assert not MOORED
 
 
 def test_the_process_that_has_called_an_unregistered_module_level_tool_can_revoke(tmp_path: Path) -> None:

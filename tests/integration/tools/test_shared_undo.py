@@ -3,12 +3,13 @@
 import pytest
 from pydantic import BaseModel
 
-from countermand import PlannedStep, SagaState, ToolRefused
+from countermand import SagaState, ToolRefused
 from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorators import compensable, read_only
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 
 UNDONE: dict[str, object] = {}

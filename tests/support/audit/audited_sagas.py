@@ -7,7 +7,6 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import AuditEntry
@@ -17,6 +16,7 @@ from countermand.saga.model.toolset import tools_of
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import DemoEnv
 
 
@@ -25,7 +25,7 @@ async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> 
     """A worker with an audit log in a folder, which contains the log's keys."""
     log = AuditLog.in_folder(folder)
     config = client.config()
-    config["plugins"] = [CountermandPlugin(tools_of(client), audit=log)]
+    config["plugins"] = [PlansPlugin(tools_of(client), audit=log)]
     env = DemoEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         yield env

@@ -28,11 +28,11 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.telemetry.runtimes import silent_runtime
 from tests.support.histories.files import Run, SagaHistories
+from tests.support.plans import PlansPlugin
 
 Kind = Literal["activity", "child workflow", "result"]
 
@@ -96,7 +96,7 @@ async def current_commands(
     capture = _Capture()
     replayer = Replayer(
         workflows=workflows,
-        plugins=[CountermandPlugin(tools)],
+        plugins=[PlansPlugin(tools)],
         interceptors=[capture],
         runtime=silent_runtime(),
     )

@@ -7,13 +7,13 @@ import pytest
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.testing import servers
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from order_desk.world.server import serve_world
+from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import DemoEnv, replay_all
 from tests.support.sagas.histories import check_protocol
 
@@ -21,14 +21,14 @@ from tests.support.sagas.histories import check_protocol
 @pytest.fixture(scope="session")
 async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory."""
-    async with servers.temporal_local(CountermandPlugin(toolset)) as client:
+    async with servers.temporal_local(PlansPlugin(toolset)) as client:
         yield client
 
 
 @pytest.fixture
 async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironment]:
     """One for each test, because a rollback that another test left without a worker would stop its clock."""
-    async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
+    async with servers.temporal_skipping(PlansPlugin(toolset)) as env:
         yield env
 
 

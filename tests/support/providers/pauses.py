@@ -7,8 +7,8 @@ from datetime import timedelta
 
 from temporalio.client import WorkflowHandle
 
-from countermand import Execution, FrozenModel, PlannedStep, SagaReport, ToolRefused, read_only
-from countermand.saga.workflows.planned_saga import PlannedSaga
+from countermand import Execution, FrozenModel, SagaReport, ToolRefused, read_only
+from tests.support.plans import PlannedSaga, PlannedStep
 from tests.support.sagas.env import SagaEnv
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]

@@ -14,17 +14,7 @@ from langchain.agents import create_agent
 from temporalio import workflow
 from temporalio.client import Client
 
-from countermand import (
-    Countermand,
-    FrozenModel,
-    Plan,
-    PlannedStep,
-    Policy,
-    Principal,
-    SagaReport,
-    Settings,
-    ToolRefused,
-)
+from countermand import Countermand, FrozenModel, Policy, Principal, SagaReport, Settings, ToolRefused
 from countermand.agents import TurnContext, TurnMiddleware, plan_script_tool
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
@@ -34,7 +24,7 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
 from countermand.agents.models.scripted import ScriptStep
 from countermand.runtime.client import load_approver
-from countermand.saga import PlannedSaga, workflow_saga
+from countermand.saga import workflow_saga
 from countermand.saga.client.workflow_handle import SagaWorkflowHandle
 from countermand.saga.model.tool_descriptor import describe
 from countermand.saga.model.tool_spec import ToolSpec
@@ -45,6 +35,7 @@ from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import says
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.bank import BANK
 from tests.support.sagas.env import SagaEnv
 

@@ -22,14 +22,13 @@ from countermand.agents.chat.workflows.graph_turn import GraphTurn
 from countermand.agents.langgraph.internals import AnyGraph
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import plugin_of
-from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
-from countermand.saga.workflows.planned_saga import PlannedSaga
 from order_desk.testing import WorldUnderTest
 from tests.support.models.desks import PARTIAL_ORDERS
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -216,7 +215,7 @@ async def replay_workflows(
 @lru_cache(maxsize=4)
 def _replay_plugin(client: Client) -> CountermandPlugin:
     """Return a plugin with the client's tools. Cached, since defining the activities takes longer than most replays."""
-    return CountermandPlugin(tools_of(client))
+    return PlansPlugin(tools_of(client))
 
 
 async def _replay(histories: Sequence[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:

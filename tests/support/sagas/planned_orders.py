@@ -1,7 +1,7 @@
 """The stub's order as a fixed plan, for tests without a model."""
 
-from countermand import PlannedStep
 from countermand.saga.model.types import JsonObject
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv, Steps
 
 QUOTE, RESERVE, AUTHORIZE, CLUSTER, BALANCER, BALANCER_2, ROUTE, CAPTURE, MAIL = range(1, 10)

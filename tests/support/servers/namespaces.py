@@ -9,9 +9,9 @@ from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
 
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import tools_of
 from countermand.testing.servers import until
+from tests.support.plans import PlansPlugin
 
 
 async def new_namespace(client: Client, *, retention: timedelta) -> Client:
@@ -23,7 +23,7 @@ async def new_namespace(client: Client, *, retention: timedelta) -> Client:
         RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=kept)
     )
     theirs = await Client.connect(
-        client.service_client.config.target_host, namespace=name, plugins=[CountermandPlugin(tools_of(client))]
+        client.service_client.config.target_host, namespace=name, plugins=[PlansPlugin(tools_of(client))]
     )
 
     async def known() -> bool:

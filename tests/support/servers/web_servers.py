@@ -18,7 +18,6 @@ from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.options.http_server import listen, serve_app, url_of
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
@@ -31,6 +30,7 @@ from countermand.servers.web.site import SiteContext
 from order_desk.client import providers_at
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
+from tests.support.plans import PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 from tests.support.toolset import SHARED
@@ -112,7 +112,7 @@ async def site(
         log = AuditLog.in_folder(tmp_path)
         stack.callback(log.close)
         config = temporal_local.config()
-        config["plugins"] = [CountermandPlugin(SHARED, cache=ContextCache(redis), feed=feed, audit=log)]
+        config["plugins"] = [PlansPlugin(SHARED, cache=ContextCache(redis), feed=feed, audit=log)]
         client = Client(**config)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(run_workers(client, task_queue=queue))

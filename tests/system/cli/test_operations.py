@@ -9,10 +9,12 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.recovery.reconcile import ReconciliationReport
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
+from tests.support.keys import call_key
 from tests.support.servers.namespaces import new_namespace
 
 
@@ -83,7 +85,7 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
 ) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
     await countermand(client, world.url, "admin", "setup")
-    await world.call("inventory.reserve", "nobody:2", plan="small")
+    await world.call("inventory.reserve", call_key("nobody", 2), plan="small")
 
     code, out, _ = await countermand(client, world.url, "saga", "reconcile", "--json")
     repaired, report, _ = await countermand(client, world.url, "saga", "reconcile", "--repair")
@@ -91,5 +93,5 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
     assert (code, repaired) == (4, 4)
     found = parsed(out)
     assert found.pop("repairs") is None
-    assert [one.key for one in ReconciliationReport.model_validate(found).findings] == ["nobody:2"]
-    assert "held for an operator: countermand saga show nobody" in report
+    assert [one.key for one in ReconciliationReport.model_validate(found).findings] == [call_key("nobody", 2)]
+    assert f"held for an operator: countermand saga show unknown-{saga_digest('nobody')}" in report

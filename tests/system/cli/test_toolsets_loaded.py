@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import PlannedStep, SagaState
+from countermand import SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.types import CallOutcome
@@ -17,6 +17,7 @@ from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands
+from tests.support.plans import PlannedStep
 from tests.support.providers import custom_toolset
 from tests.support.sagas.env import DemoEnv
 from tests.support.servers.namespaces import new_namespace

@@ -9,12 +9,11 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand import Plan, SagaReport
+from countermand import SagaReport
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.serving.graph_state import describe_graph
 from countermand.agents.chat.turn_io import TurnInput
 from countermand.agents.chat.workflows.graph_turn import GraphTurn
-from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.workflows.user_workflow import STATUS
 from countermand.testing.servers import DEADLINE, until
@@ -22,6 +21,7 @@ from order_desk.agents import desk
 from order_desk.toolset import DEMO, ORDER_DESK
 from order_desk.world.faults import Fault
 from tests.support.keys import key_pattern
+from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed

@@ -47,8 +47,9 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
     if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
         remains = {_step_key(one) for one in mine} - {_step_key(one) for one in mine if one.direction == "undo"}
-        # A turn that is stopped does not continue, and its mail can't be undone.
-        is_expected = (held.case.plan, held.case.step) == (Order.TURN, MAIL) and held.case.disruption in SINGLE_ORDER
+        # A saga that is stopped does not continue, and its mail can't be undone. A workflow ignores a cancel by then.
+        ignores_it = held.case.plan is Order.PLAN and held.case.disruption is Disruption.CANCEL
+        is_expected = held.case.step == MAIL and held.case.disruption in SINGLE_ORDER and not ignores_it
         if not is_expected:
             found.append(f"I10: it needs attention although all faults are removed: {left}, in effect: {active}")
         elif left != remains:

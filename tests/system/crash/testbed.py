@@ -22,6 +22,7 @@ from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
+from tests.support.plans_worker import serve_plans
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
 from tests.system.crash import held_model
@@ -118,6 +119,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
             }
         )
         worker = servers.worker(settings, proxied, folder)
+        serve_plans(worker)
         worker.environment["COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"] = "true"
         root = Path(__file__).parents[3]
         worker.environment["PYTHONPATH"] = os.pathsep.join(map(str, (root, root / "examples/order_desk/src")))

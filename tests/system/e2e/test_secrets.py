@@ -21,8 +21,9 @@ from fastmcp.client.transports import ClientTransport
 from langchain.agents import create_agent
 from redis.asyncio import Redis
 from temporalio.client import Client
+from temporalio.worker import Worker
 
-from countermand import Countermand, Plan, PlannedStep, SagaRolledBack, ToolRefused, compensable
+from countermand import Countermand, SagaRolledBack, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
 from countermand.cache.deltas import apply_delta
 from countermand.payloads.encryption import load_cipher
@@ -38,6 +39,7 @@ from tests.support.histories.payloads import decode_payloads
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
 ORDER = f"a small environment in eu-west for {CUSTOMER} at ada.example.dev, card tok_visa"
@@ -297,7 +299,9 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
         turn = await sagas.chat(responder).asay("an account")
         told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
     plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
-    told.append(await sagas.arun_plan(plan))
+    client = await sagas.client()
+    async with Worker(client, task_queue="own", workflows=[PlannedSaga]):
+        told.append(await client.execute_workflow(PlannedSaga.run, plan, id=f"own-{how}", task_queue="own"))
     told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_clerk))
     return told
 

@@ -11,7 +11,7 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from countermand import Plan, SagaReport, SagaState, Selection
+from countermand import SagaReport, SagaState, Selection
 from countermand.operations import NotRevocable
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -21,7 +21,6 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.revocation.client import preview_revoke
-from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
@@ -77,7 +76,7 @@ async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: Wo
         queue = f"versioned-{uuid.uuid4().hex[:8]}"
         async with build_worker(env.client, task_queue=queue, deployment=deployment_of(queue, "7")):
             await until(lambda: activated(env.client, queue, "7"))
-            saga = await execute_plan(env.client, Plan(steps=ORDER_PLAN[:2]), task_queue=queue)
+            saga = await dataclasses.replace(env, task_queue=queue).run_plan(*ORDER_PLAN[:2])
             preview = await preview_revoke(env.client, Selection(build="7"), actor="operator:ada")
             with pytest.raises(NotRevocable):
                 await preview_revoke(env.client, Selection(build="8"), actor="operator:ada")

@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import IdempotencyError, Plan, PlannedStep, SagaState, Toolset, compensable
+from countermand import IdempotencyError, SagaState, Toolset, compensable
 from countermand.runtime.databases import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
@@ -20,13 +20,13 @@ from countermand.saga.recovery.saga_reader import SagaNotFound, list_saga_ids, r
 from countermand.saga.recovery.stuck import stranded_steps
 from countermand.saga.recovery.undo_saga import NotRevocable
 from countermand.saga.revocation.client import revoke
-from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.servers.web.saga_detail import read_view
 from countermand.settings import Settings
 from countermand.testing import until
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.deleted_histories import delete_history
+from tests.support.plans import Plan, PlannedStep, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.servers.namespaces import new_namespace

@@ -76,7 +76,7 @@ function question(asked) {
 function introduction({ agent, tool, cost }) {
   const price = cost && [" for ", h("strong", null, money(cost))];
   if (!may("inspect")) return h("p", null, h("strong", null, title(tool)), price, " needs an approval.");
-  const caller = agent ? ["The agent ", h("strong", null, agent)] : "The plan";
+  const caller = agent ? ["The agent ", h("strong", null, agent)] : "The saga";
   return h("p", null, caller, " wants to call ", h("code", null, tool), price, ".");
 }
 

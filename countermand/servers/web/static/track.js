@@ -163,7 +163,7 @@ function more(step) {
     h(
       "p",
       null,
-      `${step.agent ?? "The plan"} called `,
+      `${step.agent ?? "The saga"} called `,
       h("code", null, step.tool),
       step.rule && `, allowed by ${step.rule}`,
       times.length > 0 && ` · ${times.join(" · ")}`,

@@ -93,7 +93,7 @@ def providers_url() -> httpx2.URL:
 def account_of(call: StepContext) -> str | None:
     """The account of an agent's call: its conversation. Accounts are separate, as in Stripe Connect.
 
-    A fixed plan has none: its author decides what it uses.
+    A hand-written workflow has none: its author decides what it uses.
     """
     return call.session or (call.saga_id if call.agent else None)
 

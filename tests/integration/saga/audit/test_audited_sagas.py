@@ -31,6 +31,7 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
+from tests.support.keys import call_key, parsed
 from tests.support.models.chat_orders import BYE, QUOTE, calls
 from tests.support.models.desks import PARTIAL_ORDERS, order_desk
 from tests.support.sagas.approvals import wait_for_approvals
@@ -163,7 +164,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
 async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(audited: DemoEnv, folder: Path) -> None:
     placed = await audited.run_plan(*ORDER_PLAN)
     cluster = (await audited.world.state()).cloud.clusters[0]
-    stray = f"{placed.id}:77"
+    stray = call_key(placed.id, 77, parsed(placed.steps[0].key).execution)
     await audited.world.call("cloud.create_load_balancer", stray, cluster_id=cluster.id)
     orphan = Discrepancy(
         kind=DiscrepancyKind.ORPHAN,

@@ -30,8 +30,6 @@ from countermand import (
     Limits,
     Money,
     Overloaded,
-    Plan,
-    PlannedStep,
     Policy,
     Principal,
     ToolRefused,
@@ -170,8 +168,7 @@ def thread_named(name: str) -> dict[str, object]:
     return {"configurable": {"thread_id": name}}
 
 
-@pytest.mark.parametrize("way", ["chat", "plan"])
-async def test_chats_and_plans_are_turned_away_with_nothing_done(tmp_path: Path, way: str) -> None:
+async def test_chats_are_turned_away_with_nothing_done(tmp_path: Path) -> None:
     desk = Desk()
     impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
 
@@ -179,9 +176,7 @@ async def test_chats_and_plans_are_turned_away_with_nothing_done(tmp_path: Path,
         served = sagas.serve(desk.agent("book:seat"), name="box-office")
 
         async def run(what: str) -> object:
-            if way == "chat":
-                return (await sagas.chat(served).asay(what)).ending
-            return (await sagas.arun_plan(Plan(steps=(PlannedStep(tool="book", args={"what": what}),)))).state
+            return (await sagas.chat(served).asay(what)).ending
 
         endings = await at_once(40, run)
 

@@ -4,13 +4,14 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import PlannedStep, Policy, SagaState
+from countermand import Policy, SagaState
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
+from tests.support.plans import PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, awaited
 from tests.support.sagas.env import SagaEnv
 

@@ -11,9 +11,9 @@ from langchain_core.tools import tool
 from temporalio import activity
 from temporalio.client import WorkflowHandle
 
-from countermand import Pending, PlannedStep, SagaReport, SagaState, StepContext, Toolset, compensable
+from countermand import Pending, SagaReport, SagaState, StepContext, Toolset, compensable
 from countermand.operations import InvalidCompletion, StepCompletion, complete, revoke, settled
-from countermand.saga import CauseKind, PlannedSaga
+from countermand.saga import CauseKind
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import PendingStep
@@ -23,6 +23,7 @@ from countermand.testing.servers import until
 from tests.support.keys import call_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
+from tests.support.plans import PlannedSaga, PlannedStep
 from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 from tests.support.sagas.env import SagaEnv
 

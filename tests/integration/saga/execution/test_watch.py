@@ -11,11 +11,9 @@ from temporalio import activity
 from temporalio.testing import WorkflowEnvironment
 
 from countermand import (
-    CountermandPlugin,
     Execution,
     FrozenModel,
     Guarantees,
-    PlannedStep,
     SagaReport,
     SagaState,
     StepContext,
@@ -29,6 +27,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.model.tool_options import OnFailure
 from countermand.testing import servers
+from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
 
@@ -90,7 +89,7 @@ class Gateway:
 @asynccontextmanager
 async def skipping(tools: Toolset) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
     """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
-    async with servers.temporal_skipping(CountermandPlugin(tools)) as server:
+    async with servers.temporal_skipping(PlansPlugin(tools)) as server:
         env = SagaEnv(client=server.client, task_queue="gateway", visibility=False, recovery_timeout=timedelta())
         async with build_worker(env.client, task_queue=env.task_queue):
             yield env, server

@@ -22,8 +22,6 @@ from countermand import (
     Execution,
     Limit,
     Limits,
-    Plan,
-    PlannedStep,
     Policy,
     Principal,
     SagaReport,
@@ -369,13 +367,15 @@ def test_no_call_is_made_without_the_database(sagas: Countermand, desk: Desk, ad
     assert desk.made == []
 
 
-async def test_plans_chats_batches_and_own_workflows_share_it(sagas: Countermand) -> None:
+async def test_blocks_chats_batches_and_own_workflows_share_it(sagas: Countermand) -> None:
     model = ScriptedModel.calling("make_once", {"what": "hat"})
     clerk = clerk_with(make_once, model=model)
-    plan = Plan(steps=(PlannedStep(tool="make_once", args={"what": "hat"}),))
 
     async with Countermand(make_once, name="maker", settings=sagas.settings) as maker:
-        assert [_repeats(await maker.arun_plan(plan)) for _ in range(2)] == [[False], [True]]
+        for is_repeat in (False, True):
+            async with maker.transaction() as saga:
+                await make_once.ainvoke({"what": "hat"})
+            assert _repeats(await maker.areport(saga.id)) == [is_repeat]
         served = maker.serve(clerk, name="clerk")
         turn = maker.chat(served).say("A hat, please")
         assert _repeats(turn.saga) == [True]

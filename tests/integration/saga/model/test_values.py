@@ -6,8 +6,9 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, Field
 
-from countermand import PlannedStep, StepContext, Toolset, UndoResult, compensable
+from countermand import StepContext, Toolset, UndoResult, compensable
 from countermand.saga.model.types import JsonObject
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 
 RECEIVED: dict[str, list[BaseModel | None]] = {}

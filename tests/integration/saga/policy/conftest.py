@@ -8,9 +8,10 @@ import pytest
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import CountermandPlugin, Settings
+from countermand import Settings
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
+from tests.support.plans import PlansPlugin
 from tests.support.providers.bank import BANK
 from tests.support.sagas.entry_points import EntryPoints, OwnWorkflow
 
@@ -27,7 +28,7 @@ async def bank_worker(temporal_local: Client, bank_settings: Settings) -> AsyncG
         client = await Client.connect(
             temporal_local.service_client.config.target_host,
             namespace=temporal_local.namespace,
-            plugins=[CountermandPlugin(BANK, audit=audit)],
+            plugins=[PlansPlugin(BANK, audit=audit)],
         )
         async with Worker(client, task_queue=f"bank-{uuid.uuid4().hex}", workflows=[OwnWorkflow]) as worker:
             yield worker

@@ -3,8 +3,8 @@
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand import Limit, Limits, Plan, PlannedStep, Policy, SagaReport, SagaState
-from countermand.saga import CauseKind, PlannedSaga, SagaOptions
+from countermand import Limit, Limits, Policy, SagaReport, SagaState
+from countermand.saga import CauseKind, SagaOptions
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.terminated_saga import recover
@@ -12,6 +12,7 @@ from countermand.saga.revocation.client import revoke
 from countermand.testing.servers import until
 from countermand.tools import JsonObject
 from tests.support.audit.audited_sagas import in_the_log
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.bank import DECLINED, UNANSWERED, booked, principals
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.entry_points import EntryPoints, Groups, Job, OwnWorkflow

@@ -6,20 +6,12 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowFailureError
 
-from countermand import (
-    PartlyDone,
-    PlannedStep,
-    SagaReport,
-    SagaState,
-    StepContext,
-    Toolset,
-    compensable,
-    irreversible,
-)
+from countermand import PartlyDone, SagaReport, SagaState, StepContext, Toolset, compensable, irreversible
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import RecoveryTrigger, UndoSaga, UndoSagaInput
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import SagaEnv
 
 BOOKED = defaultdict[str, set[str]](set)
@@ -73,7 +65,7 @@ async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv
     start = UndoSagaInput(
         saga_id=saga_id,
         reason="lost",
-        why=RecoveryTrigger(closed_as="terminated", found=SagaState.OPEN, planned_irreversible=1),
+        why=RecoveryTrigger(closed_as="terminated", found=SagaState.OPEN),
         steps=steps,
     )
 

@@ -2,18 +2,7 @@ import uuid
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
-from countermand import (
-    Countermand,
-    FrozenModel,
-    Money,
-    Monitoring,
-    Plan,
-    PlannedStep,
-    SagaState,
-    StepContext,
-    irreversible,
-)
-from countermand.saga import PlannedSaga
+from countermand import Countermand, FrozenModel, Money, Monitoring, SagaState, StepContext, irreversible
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.idempotency_keys import saga_digest
@@ -28,6 +17,7 @@ from countermand.testing import isolated
 from countermand.testing.servers import until
 from countermand.tools import ListedEffect
 from tests.support.keys import EXECUTION, call_key, is_of_saga, key_pattern, parsed
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
@@ -217,9 +207,9 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * given.amount, currency="eur"))
         return Tip(given=given)
 
-    step = PlannedStep(tool="give_tip", args={"given": {"amount": 100, "currency": "eur"}})
     with isolated(Countermand(give_tip, name="tips")) as sagas:
-        await sagas.arun_plan(Plan(steps=(step,)))
+        async with sagas.transaction():
+            await give_tip.ainvoke({"given": {"amount": 100, "currency": "eur"}})
         compared = await reconcile(await sagas.client())
 
     assert [(one.kind, one.amount) for one in compared.findings] == [(DiscrepancyKind.AMOUNT_DIFFERS, 200)]
@@ -240,7 +230,8 @@ async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> N
         return Fee(cents=cents)
 
     with isolated(Countermand(charge_fee, name="fees")) as sagas:
-        await sagas.arun_plan(Plan(steps=(PlannedStep(tool="charge_fee", args={"cents": 100}),)))
+        async with sagas.transaction():
+            await charge_fee.ainvoke({"cents": 100})
         compared = await reconcile(await sagas.client())
         repairs = await repair(await sagas.client(), compared, task_queue=sagas.task_queue)
 
@@ -267,7 +258,8 @@ async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None
         return Tip(cents=cents)
 
     with isolated(Countermand(tip_waiter, name="renamed-tips")) as sagas:
-        await sagas.arun_plan(Plan(steps=(PlannedStep(tool="tip_waiter", args={"cents": 100}),)))
+        async with sagas.transaction():
+            await tip_waiter.ainvoke({"cents": 100})
         async with Countermand(tip_staff, name="renamed-tips", settings=sagas.settings) as released:
             compared = await reconcile(await released.client())
 

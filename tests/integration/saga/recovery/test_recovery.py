@@ -5,13 +5,13 @@ import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
 from countermand import SagaReport, SagaState
-from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.janitor import SweepInput, sweep
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
+from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
@@ -148,11 +148,11 @@ async def test_a_saga_that_times_out_is_recovered(saga_env: DemoEnv) -> None:
     assert detail.state is SagaState.COMPENSATED
 
 
-async def test_a_saga_terminated_after_its_mail_was_sent_counts_as_committed(saga_env: DemoEnv) -> None:
+async def test_a_saga_terminated_after_its_mail_was_sent_keeps_its_effects(saga_env: DemoEnv) -> None:
     handle = await terminated_at(saga_env, "mail.send", effect="after")
 
     await recover(saga_env.client, handle.id)
 
     report = await recovered(saga_env, handle.id)
-    assert report.state is SagaState.COMMITTED
+    assert report.state is SagaState.NEEDS_ATTENTION
     assert await active_kinds(saga_env) == sorted(EFFECTS)

@@ -15,12 +15,12 @@ from temporalio.client import (
 from typing_extensions import override
 
 from countermand import SagaReport, SagaState, ToolRefused
-from countermand.saga import PlannedSaga
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing.servers import until
+from tests.support.plans import PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments

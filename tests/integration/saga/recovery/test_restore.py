@@ -15,7 +15,9 @@ from countermand.agents.chat.client import SessionClosed
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.history.temporal_queries import initial_state
 from countermand.saga.model.reports import CompensationStatus
+from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.recovery.backup_restore import check_no_workers, hold_everything
 from countermand.saga.recovery.completion_delivery import reopen_step
 from countermand.saga.recovery.janitor import SweepInput, sweep
@@ -31,6 +33,7 @@ from countermand.testing.servers import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.keys import call_key
+from tests.support.plans import Plan, PlannedSaga
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds
 from tests.support.servers.namespaces import new_namespace
@@ -152,7 +155,13 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
         saga_id=revoked, why=RevocationTrigger(by="a", actor="operator:a"), reason="", steps=(step,)
     )
     await start_undo(client, revocation, env.task_queue)
-    unbegun = (await env.start_plan(*ORDER_PLAN)).id
+    unbegun = env.new_id()
+    # Like the saga of a graph, this one has its search attributes before a worker has seen it.
+    attributes = initial_state(unbegun, env.options, ANONYMOUS)
+    plan = Plan(steps=ORDER_PLAN)
+    await client.start_workflow(
+        PlannedSaga.run, plan, id=unbegun, task_queue=env.task_queue, search_attributes=attributes
+    )
     await run_batch()
     before = await env.world.active_effects()
 

@@ -12,22 +12,21 @@ from pydantic import JsonValue
 from starlette.routing import Route
 from temporalio.client import Client
 
-from countermand import Plan, PlannedStep, Policy, Principal
+from countermand import Policy, Principal
 from countermand.cache.connection import RedisConnection
 from countermand.cache.context import ContextCache
 from countermand.cache.mcp_server import create_server
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.options.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import plugin_of
-from countermand.saga import PlannedSaga
 from countermand.saga.model.types import JsonObject
-from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.servers.access.mcp import http_config
 from countermand.servers.mcp_sessions import TOOL_RULES, TemporalSessionReader
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
 from countermand.testing.servers import until
 from tests.support.contexts import settled_context
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, execute_plan
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.callers import EVERYONE, access_for, bearer, callers
 from tests.support.servers.redis_servers import PATIENT, RedisServer
@@ -122,7 +121,7 @@ async def test_a_customer_cannot_revoke_what_was_done_for_them_outside_their_con
     ):
         shop = Shop(own, http, tenant)
         plan = Plan(steps=ORDER_PLAN[:2], principal=Principal(tenant=tenant, user="ada"))
-        saga = (await execute_plan(own.client, plan, task_queue=own.site.template.task_queue)).id
+        saga = (await execute_plan(own.client, plan, task_queue=own.site.template.task_queue, idempotency_key="1")).id
 
         selections: list[JsonValue] = [{"id": saga}, {"tool": "reserve_stock"}, {"last": True}]
         for selection in selections:

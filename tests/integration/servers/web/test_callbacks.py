@@ -5,8 +5,9 @@ from dataclasses import replace
 import httpx2
 from pydantic import SecretStr
 
-from countermand import PlannedStep, SagaState, Settings, callback_url
+from countermand import SagaState, Settings, callback_url
 from countermand.servers.web.site import SiteContext
+from tests.support.plans import PlannedStep
 from tests.support.providers.slow_bank import SLOW_BANK, awaited
 from tests.support.sagas.env import SagaEnv
 from tests.support.servers.web_servers import serve

@@ -7,14 +7,14 @@ from langchain_core.tools import ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import Plan, PlannedStep, SagaState, Trust, compensable, irreversible, read_only
-from countermand.saga import PlannedSaga
+from countermand import SagaState, Trust, compensable, irreversible, read_only
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.types import CallOutcome, ProbeAnswer, ProbeResult, StepContext
 from countermand.tools import ToolDeclarationError
 from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 

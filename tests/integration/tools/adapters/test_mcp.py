@@ -22,7 +22,6 @@ from countermand import (
     Countermand,
     Execution,
     Guarantees,
-    PlannedStep,
     SagaReport,
     SagaRolledBack,
     SagaState,
@@ -43,6 +42,7 @@ from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.own_graphs import GO, settings_for
 from tests.support.own_tools import as_error_message, in_own_tool
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import served
 

@@ -9,7 +9,7 @@ import pytest
 from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
-from countermand import PlannedStep, SagaReport, SagaState, compensable
+from countermand import SagaReport, SagaState, compensable
 from countermand.operations import settled
 from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
@@ -18,6 +18,7 @@ from countermand.saga.recovery.residuals_client import latest_report
 from countermand.testing.servers import until
 from countermand.tools.adapters.result_serialization import UntypedResult
 from order_desk.testing import WorldUnderTest
+from tests.support.plans import PlannedStep
 from tests.support.served_tools import served
 
 RollBack = Callable[[ToolSpec], Awaitable[SagaReport]]

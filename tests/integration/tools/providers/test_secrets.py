@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand import PlannedStep, SagaState
+from countermand import SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.tools.providers.aws.connection import AwsAccount
@@ -23,6 +23,7 @@ from order_desk.testing import WorldUnderTest
 from order_desk.world.wires.routes import AWS, STRIPE
 from order_desk.world.wires.smtp import PASSWORD
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
+from tests.support.plans import PlannedStep
 from tests.support.providers.tool_calls import a_call
 from tests.support.sagas.env import DemoEnv
 

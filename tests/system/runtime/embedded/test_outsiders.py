@@ -89,9 +89,8 @@ async def test_a_saga_that_they_signal_and_terminate_is_recovered(shop: Counterm
     await until(undone)
 
 
-async def test_a_plan_that_they_start_runs_no_tool(shop: Countermand, outsider: Client) -> None:
-    plan = {"plan": {"steps": [{"tool": "open_account", "args": {"card": CARD}}]}}
-    handle = await outsider.start_workflow("PlannedSaga", plan, id="theirs", task_queue=shop.task_queue)
+async def test_a_saga_that_they_start_runs_no_tool(shop: Countermand, outsider: Client) -> None:
+    handle = await outsider.start_workflow("ApplicationSaga", {"lease": 30}, id="theirs", task_queue=shop.task_queue)
 
     async for event in handle.fetch_history_events(wait_new_event=True):
         if event.event_type == EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED:

@@ -82,7 +82,7 @@ async def test_the_batches_worker_has_a_lower_priority(running: Running) -> None
 @pytest.mark.gate
 async def test_a_killed_temporal_comes_back_at_its_address_with_all_it_knew(running: Running) -> None:
     client = await _client(running)
-    await client.start_workflow("PlannedSaga", id="kept", task_queue="nobody")
+    await client.start_workflow("ApplicationSaga", id="kept", task_queue="nobody")
     os.kill(running.server("start-dev"), signal.SIGKILL)
 
     async def knows_it_again() -> bool:
@@ -121,7 +121,7 @@ async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data
     async with commands.up() as first:
         servers = first.servers()
         assert len(servers) == 6
-        await (await _client(first)).start_workflow("PlannedSaga", id="kept", task_queue="nobody")
+        await (await _client(first)).start_workflow("ApplicationSaga", id="kept", task_queue="nobody")
         fault = await WorldUnderTest(first.endpoints.world_url).fault("dns.register", "http_503", retry_after_s=3600)
         first.process.kill()
 

@@ -12,12 +12,9 @@ from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
 from countermand import (
-    CountermandPlugin,
     Execution,
     FrozenModel,
     Pending,
-    Plan,
-    PlannedStep,
     SagaState,
     StepContext,
     ToolRefused,
@@ -29,7 +26,7 @@ from countermand import (
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedSaga, SagaOptions
+from countermand.saga import SagaOptions
 from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.saga.recovery.terminated_saga import recover
@@ -39,6 +36,7 @@ from order_desk.testing import WorldUnderTest
 from tests.support.contexts import settled_context
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
 from tests.support.sagas.histories import check_workflows
 from tests.support.served_tools import served
@@ -83,7 +81,7 @@ class Bank:
 @asynccontextmanager
 async def skipping(bank: Bank, *urls: str) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
     """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
-    async with servers.temporal_skipping(CountermandPlugin(bank.tools, notify=urls)) as server:
+    async with servers.temporal_skipping(PlansPlugin(bank.tools, notify=urls)) as server:
         env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
         async with build_worker(env.client, task_queue=env.task_queue):
             yield env, server

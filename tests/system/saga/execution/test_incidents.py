@@ -4,9 +4,10 @@ import asyncio
 
 from pydantic import BaseModel
 
-from countermand import PlannedStep, SagaState
+from countermand import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.testing.servers import until
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.sagas.runner import SagaRunner, call

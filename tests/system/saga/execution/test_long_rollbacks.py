@@ -5,9 +5,9 @@ from datetime import timedelta
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import Plan, PlannedStep, SagaReport, SagaState
-from countermand.saga import PlannedSaga
+from countermand import SagaReport, SagaState
 from countermand.saga.model.reports import CompensationStatus
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.providers.row_tools import DROPPED, Keep
 
 LARGE = 430

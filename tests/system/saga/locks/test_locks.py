@@ -10,16 +10,7 @@ import pytest
 from temporalio.client import Client
 from temporalio.worker import Replayer
 
-from countermand import (
-    CountermandPlugin,
-    FrozenModel,
-    Plan,
-    PlannedStep,
-    SagaState,
-    ToolRefused,
-    Toolset,
-    compensable,
-)
+from countermand import FrozenModel, SagaState, ToolRefused, Toolset, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.locks.service import LocksWorkflow, shard_of
@@ -28,11 +19,11 @@ from countermand.saga.model.reports import LockWait
 from countermand.saga.model.types import EffectKind, Principal
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.terminated_saga import recover
-from countermand.saga.workflows.planned_saga import PlannedSaga
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
 from countermand.testing.servers import temporal_local
 from tests.support.deleted_histories import delete_history
+from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 from tests.support.providers import pauses
 from tests.support.providers.pauses import REFUSED, Handle, Pause, paused_after
 from tests.support.sagas.env import SagaEnv
@@ -120,7 +111,7 @@ async def test_a_batch_leaves_exactly_its_committed_writes(env: SagaEnv, full: b
     assert pages["a"] == "c" * sum(report.state is SagaState.COMMITTED for report in reports)
     assert pages["a"] == letters.replace("f", "")
     history = await env.client.get_workflow_handle(LOCKS).fetch_history()
-    await Replayer(workflows=[], plugins=[CountermandPlugin(SERVED)]).replay_workflow(history)
+    await Replayer(workflows=[], plugins=[PlansPlugin(SERVED)]).replay_workflow(history)
 
 
 async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: SagaEnv) -> None:
@@ -340,7 +331,7 @@ async def test_holds_and_releases_survive_runs_that_no_worker_has_served(env: Sa
 
 async def test_a_deleted_table_is_not_replaced_silently(caplog: pytest.LogCaptureFixture) -> None:
     pages.clear()
-    async with temporal_local(CountermandPlugin(SERVED)) as client, build_worker(client, task_queue="deleted"):
+    async with temporal_local(PlansPlugin(SERVED)) as client, build_worker(client, task_queue="deleted"):
 
         async def is_listed_as_terminated() -> int:
             return (await client.count_workflows(f"WorkflowId = '{LOCKS}' AND ExecutionStatus = 'Terminated'")).count

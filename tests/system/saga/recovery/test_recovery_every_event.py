@@ -10,8 +10,7 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
-from countermand import Plan, PlannedStep, SagaReport, SagaState
-from countermand.saga import PlannedSaga
+from countermand import SagaReport, SagaState
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather
@@ -22,6 +21,7 @@ from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.servers import until
 from tests.support.keys import is_of_saga, key_pattern
+from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.sagas.resetting import reset, reset_points
@@ -100,8 +100,9 @@ async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState
     state = await env.world.state()
     for saga_id, end in ends:
         standing = sorted(effect.kind for effect in state.standing if is_of_saga(effect.key, saga_id))
-        assert standing == (sorted(EFFECTS) if end is SagaState.COMMITTED else []), (saga_id, end)
-        assert end in {SagaState.COMMITTED, SagaState.COMPENSATED}
+        # A saga that is terminated after its mail, the pivot, keeps all of its effects and needs attention.
+        assert standing == ([] if end is SagaState.COMPENSATED else sorted(EFFECTS)), (saga_id, end)
+        assert end in {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
         keys = [entry.key for entry in state.ledger if entry.key and is_of_saga(entry.key, saga_id)]
         assert len(keys) == len(set(keys))
 
@@ -116,7 +117,7 @@ async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState
     ],
     ids=["committed", "compensated", "cancelled"],
 )
-async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committed(
+async def test_a_saga_terminated_after_any_event_ends_with_no_effects_or_all(
     saga_env: DemoEnv, begin: Begin, first: int, full: bool
 ) -> None:
     whole = await begin(saga_env)

@@ -5,16 +5,16 @@ from functools import partial
 import pytest
 from temporalio.client import Client
 
-from countermand import CountermandError, Plan, SagaState
+from countermand import CountermandError, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import NotRevocable, revocation
 from countermand.saga.revocation.client import revoke
-from countermand.saga.workflows.planned_saga import execute_plan
 from countermand.testing import until
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
+from tests.support.plans import Plan, execute_plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
 from tests.support.served_tools import served

@@ -5,11 +5,12 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from countermand import Plan, SagaReport, SagaState
+from countermand import SagaReport, SagaState
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, StuckCause, StuckWorkflow, stuck_workflows
 from countermand.testing.servers import until
+from tests.support.plans import Plan
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED

@@ -2,15 +2,15 @@
 
 from collections.abc import Iterator
 
-from countermand import PlannedStep, SagaState, Toolset
+from countermand import SagaState
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.testing import InjectedFault, until
 from countermand.tools.providers.aws.load_balancers import AliasTarget
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from order_desk.agent_real import desk
-from order_desk.order_real import TOOLSET
 from order_desk.testing import WorldUnderTest
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
+from tests.support.plans import PlannedStep
 from tests.support.providers.tool_calls import a_call
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import check_plan
@@ -125,16 +125,13 @@ async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: DemoEnv, full: 
             assert (report.state, found) in [(SagaState.COMMITTED, PLACED), (SagaState.COMPENSATED, [])], shown
 
 
-async def test_the_order_leaves_nothing_wherever_it_fails(
-    world: WorldUnderTest, real_tools: Toolset, full: bool
-) -> None:
-    tools = Toolset(TOOLSET["quote_order"], real_tools)
+async def test_the_order_leaves_nothing_wherever_it_fails(world: WorldUnderTest, full: bool) -> None:
     steps, faults = (
         (UNTIL_THE_MAIL, [*InjectedFault])
         if full
         else (UNTIL_THE_MAIL[:3], [InjectedFault.LATE_REQUEST, InjectedFault.KILL])
     )
 
-    report = await check_plan(world, tools, *steps, faults=faults)
+    report = await check_plan(world, *steps, faults=faults)
 
     assert len({trial.step for trial in report.trials if trial.verified}) == (7 if full else 3)

@@ -13,7 +13,7 @@ from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand import Countermand, Plan, PlannedStep, SagaReport, SagaRolledBack, compensable
+from countermand import Countermand, SagaReport, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel, until
 from countermand.testing.harness import ToolInterceptor
 from countermand.testing.servers import DEADLINE
@@ -33,7 +33,7 @@ class BreakOnce(ToolInterceptor):
         return result
 
 
-@pytest.mark.parametrize("way", ["chat", "plan", "block"])
+@pytest.mark.parametrize("way", ["chat", "block"])
 async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_commits(
     sagas: Countermand, caplog: pytest.LogCaptureFixture, way: str
 ) -> None:
@@ -49,8 +49,6 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
         return car
 
     async def run(car: str) -> SagaReport:
-        if way == "plan":
-            return await rental.arun_plan(Plan(steps=(PlannedStep(tool="rent", args={"car": car}),)))
         if way == "chat":
             agent = create_agent(ScriptedModel.calling("rent", {"car": car}), [rent])
             return (await rental.chat(rental.serve(agent, name="clerk")).asay(f"A {car}, please")).saga
@@ -91,7 +89,8 @@ async def test_an_undo_whose_own_process_pool_is_broken_is_retried_and_stops_no_
         return film
 
     async with Countermand(render, name="studio", settings=sagas.settings) as studio:
-        report = await studio.arun_plan(Plan(steps=(PlannedStep(tool="render", args={"film": "Dune"}),)))
-        undone = await studio.arevoke(report.id, by="grace", reason="rendered twice")
+        async with studio.transaction() as saga:
+            await render.ainvoke({"film": "Dune"})
+        undone = await studio.arevoke(saga.id, by="grace", reason="rendered twice")
     assert (undone.state, films, errors) == ("compensated", [], [])
     assert "Worker failed" not in caplog.text

@@ -2,12 +2,13 @@
 
 import pytest
 
-from countermand import PlannedStep, SagaState
+from countermand import SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import CallOutcome
 from countermand.tools.providers.mail.tools import MailAccount, SendMail, send_mail
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
+from tests.support.plans import PlannedStep
 from tests.support.providers.tool_calls import a_call, again
 from tests.support.providers.wires import WiresUnderTest
 from tests.support.sagas.env import DemoEnv

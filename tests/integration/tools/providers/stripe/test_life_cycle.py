@@ -10,7 +10,7 @@ import httpx2
 import pytest
 from stripe import PaymentIntent, Refund
 
-from countermand import PlannedStep, SagaState, ToolRefused
+from countermand import SagaState, ToolRefused
 from countermand.operations import revoke, settled
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.servers.web.site import SiteContext
@@ -24,6 +24,7 @@ from countermand.tools.providers.stripe.tools import (
 )
 from order_desk.testing import WorldUnderTest
 from tests.support.keys import is_of_saga
+from tests.support.plans import PlannedStep
 from tests.support.providers.slow_bank import awaited
 from tests.support.providers.tool_calls import a_call
 from tests.support.sagas.env import DemoEnv

@@ -2,13 +2,14 @@
 
 import pytest
 
-from countermand import PlannedStep, SagaState
+from countermand import SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.reconcile import DiscrepancyKind, reconcile
 from countermand.testing import InjectedFault
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
 from order_desk.testing import WorldUnderTest
 from tests.support.keys import step_context
+from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
 from tests.support.served_tools import check_plan, served
 
@@ -32,11 +33,9 @@ async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: Dem
 
 
 @pytest.mark.nightly
-async def test_a_payment_is_undone_wherever_its_saga_fails(
-    world: WorldUnderTest, real_tools: Toolset, full: bool
-) -> None:
+async def test_a_payment_is_undone_wherever_its_saga_fails(world: WorldUnderTest, full: bool) -> None:
     faults = [*InjectedFault] if full else [InjectedFault.LOST_RESPONSE, InjectedFault.FAILING_UNDO]
 
-    report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
+    report = await check_plan(world, HOLD, CAPTURE, faults=faults)
 
     assert len(report.trials) == (14 if full else 5)
