@@ -58,7 +58,6 @@ from countermand.saga.revocation.job import (
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.saga.workflows.application_saga import ApplicationSaga
-from countermand.telemetry.langsmith import langsmith_tracers
 from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
 
@@ -136,7 +135,6 @@ class CountermandPlugin(SimplePlugin):
         self._audit_writers = audit_writers
         notifiers = [Notifier(notify, site)] if notify else []
         self._watchdog = BlockedLoopWatchdog()
-        tracers = langsmith_tracers()
         records: list[SagaRecordStore] = []
         if audit:
             records.append(
@@ -197,7 +195,6 @@ class CountermandPlugin(SimplePlugin):
                 *records,
                 *audit_writers,
                 *notifiers,
-                *tracers,
             ],
             workflow_runner=partial(_pass_through, _PASSED_THROUGH),
         )

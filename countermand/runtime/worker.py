@@ -27,7 +27,6 @@ from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins
-from countermand.telemetry.langsmith import langsmith_tracers
 
 ACTIVITIES = 1000
 """Concurrent activities for a queue. Most only wait for a model, and an undo must not wait behind them."""
@@ -137,7 +136,6 @@ def graph_worker(
         task_queue=task_queue,
         activities=[plugin_of(client).graphs.run_graph],
         plugins=tracing_plugins(),
-        interceptors=langsmith_tracers(),
         deployment_config=deployment,
         max_concurrent_activities=ACTIVITIES,
         max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,

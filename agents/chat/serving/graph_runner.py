@@ -29,7 +29,6 @@ from langgraph.errors import GraphDrained
 from langgraph.runtime import RunControl
 from langgraph.store.base import Op, PutOp, Result
 from langgraph.store.memory import InMemoryStore
-from langsmith import get_tracing_context, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from typing_extensions import override
@@ -442,7 +441,6 @@ class _ServedGraphRun:
         """Run the graph on its own loop, where its code does not see the activity. Returns the error that ends it."""
         # The worker's interceptors may watch the run, as for traces.
         callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
-        traced: dict[str, Any] = get_tracing_context()
         drain = _ShutdownDrain(self._served)
 
         def begin(_options: TransactionOptions) -> Transaction:
@@ -464,19 +462,18 @@ class _ServedGraphRun:
             stream_modes.append("messages")
 
         async def read() -> None:
-            with tracing_context(**traced):
-                chunks: AsyncIterator[Any] = graph.astream(
-                    graph_input,
-                    self._config | {"callbacks": [self._barrier, *callbacks]},
-                    stream_mode=stream_modes,
-                    subgraphs=True,
-                    context=context,
-                    control=drain,
-                    _wrapping=wrapping,
-                )
-                async for namespace, mode, chunk in chunks:
-                    if text := self._stream_reader.take(namespace, mode, chunk):
-                        await self._publish_text(text)
+            chunks: AsyncIterator[Any] = graph.astream(
+                graph_input,
+                self._config | {"callbacks": [self._barrier, *callbacks]},
+                stream_mode=stream_modes,
+                subgraphs=True,
+                context=context,
+                control=drain,
+                _wrapping=wrapping,
+            )
+            async for namespace, mode, chunk in chunks:
+                if text := self._stream_reader.take(namespace, mode, chunk):
+                    await self._publish_text(text)
 
         try:
             task = await self._runner.loop.run(read(), self._runner.context, self._record_cancel)

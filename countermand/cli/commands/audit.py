@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 from cyclopts import App, Parameter
 from pydantic import JsonValue
@@ -23,7 +23,6 @@ from countermand.runtime.embedded.endpoints import supervisor_pid
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import AuditEntry, CloseEntry, DecisionEntry, OutcomeEntry, StepEntry, UndoEntry
 from countermand.saga.audit.export import export as export_log
-from countermand.saga.audit.export import export_ocsf
 from countermand.saga.audit.export import prove as prove_saga
 from countermand.saga.audit.keys import KEYRING_FILE, load_signer, read_keyring
 from countermand.saga.audit.keys import trust as trust_key
@@ -106,22 +105,15 @@ def show(saga: SagaId, /, *, log: LogLocation = None, as_json: Json = False) -> 
 
 
 @audit.command
-def export(
-    *,
-    log: LogLocation = None,
-    format_: Annotated[
-        Literal["proofs", "ocsf"], Parameter(name="--format", help="Receipts with proofs, or events for a SIEM.")
-    ] = "proofs",
-) -> int:
+def export(*, log: LogLocation = None) -> int:
     """Export the log as JSON Lines.
 
-    examples/verify_audit.py verifies an export with proofs without Countermand.
+    examples/verify_audit.py verifies an export without Countermand.
 
     Example: countermand audit export > audit.jsonl
     """
     with read_log(_log(log)) as reader:
-        lines = export_log(reader) if format_ == "proofs" else export_ocsf(reader)
-        sys.stdout.writelines(line + "\n" for line in lines)
+        sys.stdout.writelines(line + "\n" for line in export_log(reader))
     return 0
 
 

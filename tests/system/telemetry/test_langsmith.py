@@ -1,4 +1,4 @@
-"""A turn is one trace in LangSmith. The worker is a process of its own, since LangSmith reads its variables once."""
+"""LangChain traces a served graph. The worker is a process of its own, since LangSmith reads its variables once."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ os._exit(0)
 """
 
 
-async def test_a_turn_is_one_trace_also_if_it_is_replayed() -> None:
+async def test_the_run_of_a_served_graph_is_one_trace() -> None:
     runs: dict[str, dict[str, Any]] = {}
 
     def receive(batch: dict[str, list[dict[str, Any]]]) -> None:
@@ -55,9 +55,8 @@ async def test_a_turn_is_one_trace_also_if_it_is_replayed() -> None:
 
     assert (worker.returncode, b"Error" in errors) == (0, False), errors.decode()
     (root,) = [run for run in runs.values() if "parent_run_id" not in run]
-    assert (root["name"], root["outputs"]["ending"]) == ("turn", "compensated")
     assert {run["trace_id"] for run in runs.values()} == {root["id"]}
-    assert {"StubModel", "reserve_stock", "reserve_stock.undo"} <= {run["name"] for run in runs.values()}
+    assert {"StubModel", "reserve_stock"} <= {run["name"] for run in runs.values()}
 
 
 _BATCHES = {
