@@ -23,6 +23,9 @@ FROM dependencies
 RUN --mount=from=wheel,source=/dist,target=/dist pip install --no-cache-dir --no-deps /dist/*.whl \
     && useradd --uid 1000 --create-home countermand \
     && install -d -o countermand -m 700 /var/lib/countermand
+# For releases. The version is that of compose.yaml.
+COPY --from=temporalio/admin-tools:1.32.2 /usr/local/bin/temporal /usr/local/bin/
+COPY --chmod=644 deploy/rollout.py /opt/
 COPY --from=sources --chown=1000 /app /app
 WORKDIR /app
 # Countermand is named again, so that a conflict with the application's versions fails the build.

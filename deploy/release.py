@@ -8,8 +8,11 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
+ROLLOUT = "/opt/rollout.py"
+"""Where the image has deploy/rollout.py, which runs Temporal's CLI."""
+
 STRANDS_SAGAS = 4
-"""The exit code with which ``countermand upgrade activate`` refuses a build."""
+"""The exit code with which ``countermand upgrade check`` refuses a build."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +67,7 @@ def add_workers(total: int) -> bool:
 def activate() -> bool:
     """Start new sagas on the new build, and return False if it is refused. After any other error it may be active."""
     try:
-        run("compose", "run", "--rm", "--no-deps", "-T", "worker", "upgrade", "activate", "--wait", "120")
+        run("compose", "run", "--rm", "--no-deps", "-T", "--entrypoint", "python", "worker", ROLLOUT, "activate")
     except subprocess.CalledProcessError as error:
         if error.returncode != STRANDS_SAGAS:
             raise
@@ -94,7 +97,7 @@ def main() -> None:
         run("compose", "up", "--wait", "--no-deps", *others)
     print("Waiting for the sagas of the old workers. You can interrupt this, and run it again later.", flush=True)
     for worker in old:
-        run("exec", worker.id, "countermand", "upgrade", "drain")
+        run("exec", worker.id, "python", ROLLOUT, "drain")
     remove(old)
     print("Released.")
 

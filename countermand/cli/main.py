@@ -183,7 +183,7 @@ _add_command(
 _add_command(
     "cluster:upgrade",
     _RUN_SERVERS,
-    """Move to a new version of the workers: check it, activate it, and drain the old one.
+    """Check that a new version of your code can undo the earlier sagas.
 
     Example: countermand upgrade check
     """,

@@ -4,36 +4,30 @@ Temporal resumes a workflow by replaying its history, which can fail if the code
 two builds side by side:
 
 1. The workers of build 2 start. Build 1 is still current, so they get no work.
-2. ``activate`` makes build 2 current. New sagas start there, and the open sagas remain pinned to build 1.
-3. The workers of build 1 finish those sagas, and stop (``wait_until_drained``).
+2. An operator makes build 2 current. New sagas start there, and the open sagas remain pinned to build 1.
+3. The workers of build 1 finish those sagas, and are then stopped.
 
-If the old workers stop too early, their sagas stall until ``adopt`` moves them to the current build.
+If the old workers stop too early, their sagas stall until an operator moves them to the current build.
+Operators use Temporal's CLI for this: see docs/guides/upgrades.md.
 """
 
 import asyncio
 import dataclasses
 import logging
 import uuid
-from collections import Counter
-from contextlib import suppress
 from datetime import timedelta
 
 from pydantic import Field
-from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.deployment.v1 import WorkerDeploymentInfo
 from temporalio.api.enums.v1 import (
-    RoutingConfigUpdateState,
     TaskQueueType,
-    VersionDrainageStatus,
     WorkerVersioningMode,
 )
 from temporalio.api.taskqueue.v1 import TaskQueue
-from temporalio.api.workflow.v1 import VersioningOverride, WorkflowExecutionOptions
 from temporalio.api.workflowservice.v1 import (
     DescribeTaskQueueRequest,
     DescribeWorkerDeploymentRequest,
     SetWorkerDeploymentCurrentVersionRequest,
-    UpdateWorkflowExecutionOptionsRequest,
 )
 from temporalio.client import Client, WorkflowFailureError
 from temporalio.common import PinnedVersioningOverride, Priority, VersioningBehavior, WorkerDeploymentVersion
@@ -49,8 +43,7 @@ from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
 from countermand.runtime.temporal_internals import with_versioning_behavior, workflow_type_of
-from countermand.saga.history.temporal_queries import StoredData, bounded_gather, if_found, quoted
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.history.temporal_queries import StoredData, if_found, quoted
 from countermand.saga.model.ids import BATCH_TYPE
 from countermand.saga.model.types import FrozenModel
 
@@ -74,16 +67,12 @@ leaves its calls to the client process, so any build can run it.
 ANSWER_WITHIN = timedelta(seconds=10)
 """A build has no worker if none takes an urgent task within this time."""
 
-_ROUTED_WITHIN = timedelta(seconds=5)
-
-_POLL_INTERVAL = 0.1
-"""Seconds between two checks of whether an activation has reached all task queues."""
 
 _RETRY_INTERVAL = 0.5
-"""Seconds between two attempts to activate a build. Temporal limits the rate of changes to a deployment."""
+"""Seconds between two checks of whether Temporal has seen this process's workers."""
 
 _WATCH_INTERVAL = 2.0
-"""Seconds between two checks in a wait that may last for days, such as for a build to drain."""
+"""Seconds between two checks of whether the current build has a worker."""
 
 _REMIND_INTERVAL = 600.0
 """Seconds between two warnings that only an operator can act on."""
@@ -102,10 +91,6 @@ class _AutoUpgradeWorkflowRunner(UnsandboxedWorkflowRunner):
         if workflow_type_of(det) in _LONG_LIVED:
             det = with_versioning_behavior(det, VersioningBehavior.AUTO_UPGRADE)
         return super().create_instance(det)
-
-
-class BuildNotActivated(CountermandError):
-    """Temporal refused to make a build the current one."""
 
 
 def deployment_of(task_queue: str, build_id: str) -> WorkerDeploymentConfig:
@@ -138,32 +123,6 @@ async def current_build(client: Client, task_queue: str) -> str:
     return _current_in(await _describe(client, task_queue))
 
 
-async def activate(client: Client, task_queue: str, build_id: str, *, wait: timedelta = timedelta()) -> None:
-    """Start new sagas on a build from now on. Its workers must be running, or connect within ``wait``.
-
-    Raises:
-        BuildNotActivated: The build's workers are not running, or do not serve all task queues.
-    """
-    request = _activation(client, task_queue, build_id)
-    now = asyncio.get_running_loop().time
-    deadline = now() + wait.total_seconds()
-    while True:
-        try:
-            await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
-            break
-        except RPCError as error:
-            workers_are_missing = error.status in {RPCStatusCode.NOT_FOUND, RPCStatusCode.FAILED_PRECONDITION}
-            if not workers_are_missing:
-                raise
-            if now() >= deadline:
-                raise BuildNotActivated(
-                    f"build {build_id!r} does not serve {task_queue} yet ({error.message}): start "
-                    f"'countermand worker --build-id {build_id}' first"
-                ) from error
-        await asyncio.sleep(_RETRY_INTERVAL)
-    await _wait_until_routed(client, task_queue)
-
-
 async def stand_by(client: Client, task_queue: str, build_id: str, *, is_application: bool) -> None:
     """Activate this process's build whenever no worker takes new sagas, as at the first start. Runs until cancelled.
 
@@ -185,7 +144,7 @@ async def stand_by(client: Client, task_queue: str, build_id: str, *, is_applica
         except RPCError as error:
             # Other errors are temporary, such as an outage or a concurrent change, so the next round tries again.
             if error.status in {RPCStatusCode.PERMISSION_DENIED, RPCStatusCode.UNIMPLEMENTED}:
-                advice = "run 'countermand upgrade activate' as an operator, or unset COUNTERMAND_BUILD_ID"
+                advice = "run 'temporal worker deployment set-current-version', or unset COUNTERMAND_BUILD_ID"
                 _logger.warning("Temporal does not let build %s activate itself (%s): %s", build_id, error, advice)
                 pause = _REMIND_INTERVAL
         await asyncio.sleep(pause)
@@ -204,29 +163,15 @@ async def _activate_if_unserved(
         # Another build was activated during that wait.
         return
 
-    request = _activation(client, task_queue, build_id)
+    request = SetWorkerDeploymentCurrentVersionRequest(
+        namespace=client.namespace, deployment_name=_deployment_name(task_queue), build_id=build_id
+    )
     # Temporal would refuse a build that lacks one of the current build's queues, such as that of a removed provider.
     # But the current build has no worker, so that queue loses nothing.
     request.ignore_missing_task_queues = True
     await client.workflow_service.set_worker_deployment_current_version(request, retry=True)
     if current:
         _logger.warning("build %s has no worker, so new sagas on %s now run on build %s", current, task_queue, build_id)
-
-
-def _activation(client: Client, task_queue: str, build_id: str) -> SetWorkerDeploymentCurrentVersionRequest:
-    return SetWorkerDeploymentCurrentVersionRequest(
-        namespace=client.namespace, deployment_name=_deployment_name(task_queue), build_id=build_id
-    )
-
-
-async def _wait_until_routed(client: Client, task_queue: str) -> None:
-    """Wait until all task queues know the current build; before that, sagas may start on the previous one."""
-    in_progress = RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_IN_PROGRESS
-    # Server 1.32 may report this state forever: https://github.com/temporalio/temporal/issues/11842
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_ROUTED_WITHIN.total_seconds()):
-            while (await _describe(client, task_queue)).routing_config_update_state == in_progress:  # noqa: ASYNC110 - the server sends no event
-                await asyncio.sleep(_POLL_INTERVAL)
 
 
 # Earlier builds, which finish their sagas.
@@ -254,44 +199,13 @@ async def read_builds(client: Client, task_queue: str) -> TaskQueueBuilds | None
     is_served, abandoned = await asyncio.gather(
         _has_worker(client, task_queue), _abandoned_workflows(client, task_queue, current)
     )
-    return TaskQueueBuilds(current=current, is_current_served=is_served, abandoned=Counter(abandoned.values()))
+    return TaskQueueBuilds(current=current, is_current_served=is_served, abandoned=abandoned)
 
 
-async def adopt(client: Client, task_queue: str) -> list[str]:
-    """Move the workflows of earlier builds that have no worker to the current build, and return their ids."""
-    abandoned = sorted(await _abandoned_workflows(client, task_queue, await current_build(client, task_queue)))
-
-    async def move(workflow_id: str) -> None:
-        request = UpdateWorkflowExecutionOptionsRequest(
-            namespace=client.namespace,
-            workflow_execution=WorkflowExecution(workflow_id=workflow_id),
-            # Don't pin the saga to the current build. Its ``ResidualsWorkflow``, which may wait long for an operator,
-            # would inherit the pin, and keep that build's workers from stopping after the next release.
-            workflow_execution_options=WorkflowExecutionOptions(
-                versioning_override=VersioningOverride(auto_upgrade=True)
-            ),
-        )
-        request.update_mask.paths.append("versioning_override")
-        await if_found(client.workflow_service.update_workflow_execution_options(request, retry=True))
-
-    await bounded_gather(move, abandoned)
-    return abandoned
-
-
-async def wait_until_drained(client: Client, task_queue: str, build_id: str) -> None:
-    """Wait while a build that was replaced still has sagas, also through outages of Temporal."""
-    while True:
-        with suppress(RPCError):
-            build = _summary_of(await _describe(client, task_queue), build_id)
-            if build is None or build.drainage_info.status != VersionDrainageStatus.VERSION_DRAINAGE_STATUS_DRAINING:
-                return
-        await asyncio.sleep(_WATCH_INTERVAL)
-
-
-async def _abandoned_workflows(client: Client, task_queue: str, current: str) -> dict[str, str]:
-    """Find the running workflows that are pinned to an earlier build without a worker. Maps their ids to the build."""
+async def _abandoned_workflows(client: Client, task_queue: str, current: str) -> dict[str, int]:
+    """Count the running workflows that are pinned to each earlier build without a worker."""
     deployment = await _describe(client, task_queue)
-    pinned: dict[str, str] = {}
+    pinned: dict[str, int] = {}
     for summary in deployment.version_summaries:
         build_id = summary.deployment_version.build_id
         if build_id == current:
@@ -302,13 +216,13 @@ async def _abandoned_workflows(client: Client, task_queue: str, current: str) ->
             # ``_has_worker`` starts such a workflow, and another process may be calling it at this moment.
             "AND WorkflowType != 'StoredData'"
         )
-        async for run in client.list_workflows(query):
-            pinned[run.id] = build_id
+        if count := (await client.count_workflows(query)).count:
+            pinned[build_id] = count
 
-    builds = sorted(set(pinned.values()))
-    has_workers = await asyncio.gather(*(_has_worker(client, task_queue, build_id) for build_id in builds))
-    is_served = dict(zip(builds, has_workers, strict=True))
-    return {workflow_id: build_id for workflow_id, build_id in pinned.items() if not is_served[build_id]}
+    has_workers = await asyncio.gather(*(_has_worker(client, task_queue, build_id) for build_id in pinned))
+    return {
+        build_id: pinned[build_id] for build_id, is_served in zip(pinned, has_workers, strict=True) if not is_served
+    }
 
 
 # What Temporal knows about builds and their workers.

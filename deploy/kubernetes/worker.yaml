@@ -42,10 +42,10 @@ spec:
           lifecycle:
             # If this refuses the build, the pod never gets ready, and the old workers remain.
             postStart:
-              exec: {command: [countermand, upgrade, activate, --wait, "120"]}
+              exec: {command: [python, /opt/rollout.py, activate]}
             # A pod of the current build stops at once.
             preStop:
-              exec: {command: [countermand, upgrade, drain]}
+              exec: {command: [python, /opt/rollout.py, drain]}
           # Neither probe checks Temporal: to restart all workers would not help if Temporal is down.
           startupProbe:
             httpGet: {path: /metrics, port: metrics}

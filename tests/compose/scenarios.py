@@ -212,7 +212,7 @@ async def test_an_open_saga_ends_on_its_build_while_a_release_renames_its_node_a
 
     async def is_draining() -> bool:
         assert not releasing.done(), releasing.result()
-        return "upgrade drain" in await asyncio.to_thread(
+        return "rollout.py drain" in await asyncio.to_thread(
             stack.shell, f"for id in {' '.join(old)}; do docker top $id; done"
         )
 
@@ -259,8 +259,11 @@ async def test_after_a_plain_up_new_orders_run_and_doctor_names_the_way_out_for_
     stack.shell(UP)
 
     assert (await stack.outcome(await stack.order("Metz")), await stack.made_by("Metz")) == ("committed", {"fourth"})
-    assert "'countermand upgrade adopt'" in stack.countermand("doctor", codes=(1,))
-    assert waiting in json.loads(stack.countermand("upgrade adopt --json"))["moved"]
+    assert "move them to the current build" in stack.countermand("doctor", codes=(1,))
+    stack.shell(
+        "docker compose run --rm --no-deps -T temporal-namespace "
+        f"temporal workflow update-options --versioning-override-behavior auto_upgrade --workflow-id {waiting}"
+    )
     await stack.agree(waiting)
     assert (await stack.outcome(waiting), await stack.booked("Askeby")) == ("committed", TRIP)
     stack.countermand("doctor")

@@ -4,8 +4,7 @@ import asyncio
 import getpass
 import os
 import secrets
-from contextlib import AbstractAsyncContextManager, closing
-from dataclasses import dataclass
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
@@ -14,9 +13,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand._files import make_private_folder
-from countermand.agents.batch.client import queue_of_batches
 from countermand.cache.connection import ConnectionOptions, RedisConnection
-from countermand.cli.options.graphs import ApplicationChoice, choose_application, configured_application, default_graph
+from countermand.cli.options.graphs import configured_application
 from countermand.cli.options.sagas import By, checked_id, configured_tools, own_queues, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -31,7 +29,7 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.payloads.encryption import EncryptionError, load_cipher
-from countermand.runtime import erasure, key_rotation, worker_versioning
+from countermand.runtime import erasure, key_rotation
 from countermand.runtime.client import connect
 from countermand.runtime.databases import open_audit_log, open_checkpoints, salts_location
 from countermand.runtime.doctor.checks import DoctorFinding, DoctorStatus, diagnose, from_message
@@ -44,7 +42,6 @@ from countermand.saga.audit.log import SaltStore
 from countermand.saga.audit.watermarks import RESTORES
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, SagaOptions
 from countermand.saga.model.user_accounts import has_issuer
 from countermand.saga.recovery.backup_restore import append_lost, check_no_workers, hold_everything
@@ -149,7 +146,7 @@ async def _prepare(client: Client, task_queue: str) -> SetupResult:
     )
 
 
-# ``countermand upgrade``: move to a new build of the workers without stranding a saga.
+# ``countermand upgrade``: find the sagas that a new build of the workers would strand.
 
 
 @upgrade.command
@@ -171,123 +168,6 @@ async def check(*, json_output: Json = False) -> int:
         steps = counted(len(stranded), "step")
         stdout().print(f"{steps} could not be undone by this build." if stranded else "Nothing is stranded.")
     return NEEDS_ATTENTION if stranded else COMMITTED
-
-
-_BuildChoice = Annotated[str | None, Parameter(help="The workers' build id. Default: COUNTERMAND_BUILD_ID.")]
-
-
-@upgrade.command
-async def activate(
-    build_id: _BuildChoice = None,
-    application: ApplicationChoice = None,
-    /,
-    *,
-    wait: Annotated[float, Parameter(help="Seconds to wait for the build's workers to connect.")] = 0,
-    force: Annotated[bool, Parameter(help="Activate it even if it strands sagas.")] = False,
-    json_output: Json = False,
-) -> int:
-    """Start new sagas on a build. Running ones finish on theirs, so keep its workers until they have.
-
-    Refuses a build that could not undo earlier sagas; see 'upgrade check'. Name the application as for its workers.
-
-    Example: countermand upgrade activate 2026-03-01
-    """
-    workers = _TargetWorkers.of(application)
-    build_id = workers.choose_build(build_id)
-    async with workers.connect() as client:
-        # In Kubernetes, each worker's pod runs this command when it starts. So the check is skipped for the build that
-        # is already current: otherwise one stranded step would keep all its pods from restarting.
-        if not force and await worker_versioning.current_build(client, workers.task_queue) != build_id:
-            await workers.refuse_if_stranded(client)
-        await worker_versioning.activate(client, workers.task_queue, build_id, wait=timedelta(seconds=wait))
-    if json_output:
-        print_json({"current": build_id, "task_queue": workers.task_queue})
-    else:
-        stdout().print(f"New sagas on {workers.task_queue} run on build {build_id}.")
-    return COMMITTED
-
-
-@upgrade.command
-async def drain(
-    build_id: _BuildChoice = None, application: ApplicationChoice = None, /, *, json_output: Json = False
-) -> int:
-    """Wait until the sagas of a build that was replaced have ended, so that its workers can be stopped.
-
-    For the current build, it returns at once: other workers of that build continue its sagas.
-
-    Example: countermand upgrade drain 2026-02-01
-    """
-    workers = _TargetWorkers.of(application)
-    build_id = workers.choose_build(build_id)
-    async with workers.connect() as client:
-        print_progress(f"Waiting for the sagas of build {build_id} …")
-        await worker_versioning.wait_until_drained(client, workers.task_queue, build_id)
-        current = await worker_versioning.current_build(client, workers.task_queue)
-    if json_output:
-        print_json({"build": build_id, "current": current, "task_queue": workers.task_queue})
-    elif build_id == current:
-        stdout().print(f"Build {build_id} is the current one: keep some of its workers.")
-    else:
-        stdout().print(f"No saga is left on build {build_id}: its workers can be stopped.")
-    return COMMITTED
-
-
-@upgrade.command
-async def adopt(application: ApplicationChoice = None, /, *, json_output: Json = False) -> int:
-    """Move the sagas of earlier builds that have no worker to the current build, which continues them.
-
-    Starting a worker of their own build is safer: see what 'upgrade check' finds.
-
-    Example: countermand upgrade adopt
-    """
-    workers = _TargetWorkers.of(application)
-    async with workers.connect() as client:
-        moved = await worker_versioning.adopt(client, workers.task_queue)
-    if json_output:
-        print_json({"moved": [*moved], "task_queue": workers.task_queue})
-    else:
-        stdout().print(f"Moved {counted(len(moved), 'workflow')} on {workers.task_queue} to the current build.")
-    return COMMITTED
-
-
-@dataclass(frozen=True)
-class _TargetWorkers:
-    """The workers that a command is about. ``tools`` is None if they serve those of the settings."""
-
-    settings: Settings
-    task_queue: str
-    tools: Toolset | None = None
-
-    @classmethod
-    def of(cls, application: str | None) -> "_TargetWorkers":
-        """Return the workers of the named application or of the default graph, or else those of the settings."""
-        if name := application or default_graph():
-            sagas = choose_application(name).sagas
-            return cls(sagas.settings, sagas.task_queue, sagas.tools)
-        settings = Settings()
-        return cls(settings, settings.task_queue)
-
-    def connect(self) -> AbstractAsyncContextManager[Client]:
-        return temporal_client(self.settings, self.tools)
-
-    def choose_build(self, given: str | None) -> str:
-        if build_id := given or self.settings.build_id:
-            return build_id
-        raise CommandError("no build is named: add its id, or set COUNTERMAND_BUILD_ID", USAGE)
-
-    async def refuse_if_stranded(self, client: Client) -> None:
-        """Raise ``CommandError`` if the code on this machine could not undo a step of these workers' sagas."""
-        if self.tools is None:
-            queues = _queues_to_check(self.settings)
-        else:
-            queues = [self.task_queue, queue_of_batches(self.task_queue)]
-        stranded = await stranded_steps(client, queues)
-        if stranded:
-            raise CommandError(
-                f"this build can't undo {len(stranded)} steps, such as {stranded[0].line}: see 'countermand "
-                "upgrade check'",
-                NEEDS_ATTENTION,
-            )
 
 
 def _queues_to_check(settings: Settings) -> list[str]:

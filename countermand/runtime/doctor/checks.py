@@ -202,10 +202,10 @@ def _builds(facts: InstallationFacts) -> Iterator[DoctorFinding]:
         yield _ok("builds", f"new sagas run on build {builds.current}")
     else:
         observed = f"new sagas wait for build {builds.current}, which has no worker"
-        yield _error("builds", observed, "start one, or run 'countermand upgrade activate' for a build that has")
+        yield _error("builds", observed, "start one, or activate a build that has one: see docs/guides/upgrades.md")
     for build_id, count in builds.abandoned.items():
         observed = f"build {build_id} has no worker for {counted(count, 'running workflow')}"
-        yield _error("builds", observed, "start one, or move them to the current build: 'countermand upgrade adopt'")
+        yield _error("builds", observed, "start one, or move them to the current build: see docs/guides/upgrades.md")
 
 
 def _redis(facts: InstallationFacts) -> Iterator[DoctorFinding]:

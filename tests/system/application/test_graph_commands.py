@@ -1,8 +1,11 @@
 """The commands with ``--graph``, each in a process of its own."""
 
+import asyncio
 import json
+import os
 import shutil
 import signal
+import sys
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
@@ -17,12 +20,14 @@ from temporalio.client import Client
 from countermand.agents.chat.client import ChatClient
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import SendMessageRequest
+from countermand.runtime.worker_versioning import current_build
 from countermand.saga import SagaOptions
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.saga.recovery.janitor import Janitor
 from countermand.testing.servers import until
 from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for
+from tests.support.servers.builds import PATH, activate, adopt
 from tests.support.servers.redis_servers import free_port
 
 
@@ -143,10 +148,9 @@ async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_an
         httpx2.AsyncClient(
             base_url=page["url"], headers={"Authorization": f"Bearer {page['token']}"}, timeout=60
         ) as http,
-        started(commands, "worker", "app:agent", "--metrics", address, "--build-id", "v1") as (worker, _),
+        started(commands, "worker", "app:agent", "--metrics", address, "--build-id", "v1") as (worker, ready),
     ):
-        activated = await commands.run("upgrade", "activate", "v1")
-        assert activated.code == 0, activated.err
+        await activate(temporal_local, ready["serving"], "v1")
 
         messages = [{"id": "1", "role": "user", "content": "flight"}]
         run = await http.post("/agui", json={"threadId": queue, "runId": "1", "messages": messages})
@@ -168,17 +172,31 @@ async def test_a_turn_whose_build_has_no_worker_is_adopted_by_the_current_one(
         pending = (await pending_approvals(temporal_local)).requests
         return [request.id for request in pending if request.id.startswith(queue)]
 
+    async def rollout(action: str, build_id: str) -> asyncio.subprocess.Process:
+        script = Path(__file__).parents[3] / "deploy" / "rollout.py"
+        own = {"PATH": PATH, "COUNTERMAND_BUILD_ID": build_id, "COUNTERMAND_STATE_FOLDER": str(commands.folder)}
+        environment = {**os.environ, **commands.environment, **own}
+        return await asyncio.create_subprocess_exec(sys.executable, script, action, cwd=tmp_path, env=environment)
+
     async with started(commands, "worker", "--build-id", "v1") as (_, ready):
         graph = ServedGraph(name="app.agent", lease=timedelta(seconds=10), task_queue=ready["serving"])
         chat = ChatClient(client=temporal_local, task_queue=ready["serving"], session=queue, graph=graph)
         await chat.say(SendMessageRequest(text="more"))
         await until(questions)
+        # While v1 has a worker, v2 does not activate itself.
+        async with started(commands, "worker"):
+            assert await (await rollout("activate", "v2")).wait() == 0
+            assert await current_build(temporal_local, ready["serving"]) == "v2"
+
+    draining = await rollout("drain", "v1")
     async with started(commands, "worker"):
-        assert (await commands.run("upgrade", "activate", "--wait", "30")).code == 0
+        current_exit_code = await (await rollout("drain", "v2")).wait()
+        draining.terminate()
+        assert (current_exit_code, await draining.wait()) == (0, -signal.SIGTERM)
 
-        adopted = await commands.run("upgrade", "adopt", "--json")
+        await adopt(temporal_local, ready["serving"], "v1")
 
-        assert json.loads(adopted.out)["moved"] == [f"{queue}/t1"]
+        await until(questions)
         (question,) = await questions()
         await decide_approval(temporal_local, question, granted=True, by="ada", reason="taxi")
         await temporal_local.get_workflow_handle(f"{queue}/t1").result()

@@ -71,9 +71,6 @@ def may_show_it(name: str) -> Iterator[Words]:
         yield "world", "state", *more
         yield "world", "fault", "list", *more
         yield "upgrade", "check", *more
-        yield "upgrade", "activate", HOSTILE, *more
-        yield "upgrade", "drain", HOSTILE, *more
-        yield "upgrade", "adopt", *more
     yield "audit", "export"
     yield "audit", "prove", f"{name}/t1"
 

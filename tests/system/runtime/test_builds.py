@@ -16,8 +16,6 @@ from countermand.runtime.worker import build_worker
 from countermand.runtime.worker_versioning import (
     ANSWER_WITHIN,
     TaskQueueBuilds,
-    activate,
-    adopt,
     current_build,
     deployment_of,
     read_builds,
@@ -29,9 +27,8 @@ from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
 from tests.support.own_graphs import GO, THREAD, Desk, chain, settings_for
 from tests.support.sagas.versioned_order import PayFirst
+from tests.support.servers.builds import activate, adopt
 from tests.system.runtime.test_upgrades import start, worker
-
-PATIENTLY = timedelta(seconds=30)
 
 
 @dataclass
@@ -70,7 +67,7 @@ async def test_the_first_build_needs_no_activation_and_the_next_one_resumes_its_
         assert await current_build(temporal_local, old.task_queue) == "1"
 
     async with shop.server("2") as new:
-        await activate(temporal_local, new.task_queue, "2", wait=PATIENTLY)
+        await activate(temporal_local, new.task_queue, "2")
         report = new.report(await shop.run(new, Command(resume="hotel")))
 
     assert report is not None
@@ -83,16 +80,17 @@ async def test_the_workflows_of_a_build_without_workers_are_found_and_adopted(
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
     async with providers_at(world.url):
         async with worker(temporal_local, queue, "1", PayFirst):
-            await activate(temporal_local, queue, "1", wait=PATIENTLY)
+            await activate(temporal_local, queue, "1")
             (saga,) = await start(temporal_local, queue, 1)
             await until(world.operations)
         async with worker(temporal_local, queue, "2", PayFirst):
-            await activate(temporal_local, queue, "2", wait=PATIENTLY)
+            await activate(temporal_local, queue, "2")
             await saga.signal("resume")
 
-            builds, moved = await asyncio.gather(read_builds(temporal_local, queue), adopt(temporal_local, queue))
+            assert await read_builds(temporal_local, queue) == TaskQueueBuilds(current="2", abandoned={"1": 1})
 
-            assert (builds, moved) == (TaskQueueBuilds(current="2", abandoned={"1": 1}), [saga.id])
+            await adopt(temporal_local, queue, "1")
+
             assert (await saga.result()).state is SagaState.COMMITTED
     assert len(await world.active_effects()) == 2
 
@@ -130,7 +128,7 @@ async def test_a_worker_displaces_no_build_that_runs_and_none_that_has_replaced_
                 await stand_by(temporal_local, queue, build_id, is_application=False)
 
     async with build_worker(temporal_local, task_queue=queue, deployment=deployment_of(queue, "1")):
-        await activate(temporal_local, queue, "1", wait=PATIENTLY)
+        await activate(temporal_local, queue, "1")
         async with build_worker(temporal_local, task_queue=queue, deployment=deployment_of(queue, "2")):
             await stands_by_in_vain("2")
             assert await read_builds(temporal_local, queue) == TaskQueueBuilds(current="1")

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 from temporalio.client import Client, WorkflowHandle
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState, Selection
 from countermand.operations import NotRevocable
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
-from countermand.runtime.worker_versioning import BuildNotActivated, activate, deployment_of
+from countermand.runtime.worker_versioning import deployment_of
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_search_attributes
@@ -29,6 +29,7 @@ from tests.support.audit.audited_sagas import audited_sagas
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
+from tests.support.servers.builds import activate
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
@@ -51,7 +52,7 @@ async def test_running_sagas_finish_on_their_version_after_an_upgrade(
 ) -> None:
     count, queue = 50 if full else 2, f"versioned-{uuid.uuid4().hex[:8]}"
     async with providers_at(world.url), worker(temporal_local, queue, "1", PayFirst):
-        await until(lambda: activated(temporal_local, queue, "1"))
+        await activate(temporal_local, queue, "1")
         old = await start(temporal_local, queue, count)
 
         async def all_paused() -> bool:
@@ -59,7 +60,7 @@ async def test_running_sagas_finish_on_their_version_after_an_upgrade(
 
         await until(all_paused)
         async with worker(temporal_local, queue, "2", ReserveFirst):
-            await until(lambda: activated(temporal_local, queue, "2"))
+            await activate(temporal_local, queue, "2")
             new = await start(temporal_local, queue, count)
             for saga in old:
                 await saga.signal("resume")
@@ -75,7 +76,7 @@ async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: Wo
     async with audited_sagas(temporal_local, world, tmp_path) as env:
         queue = f"versioned-{uuid.uuid4().hex[:8]}"
         async with build_worker(env.client, task_queue=queue, deployment=deployment_of(queue, "7")):
-            await until(lambda: activated(env.client, queue, "7"))
+            await activate(env.client, queue, "7")
             saga = await dataclasses.replace(env, task_queue=queue).run_plan(*ORDER_PLAN[:2])
             preview = await preview_revoke(env.client, Selection(build="7"), actor="operator:ada")
             with pytest.raises(NotRevocable):
@@ -84,35 +85,16 @@ async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: Wo
     assert [chosen.id for chosen in preview.sagas] == [saga.id]
 
 
-async def activated(client: Client, queue: str, build: str) -> bool:
-    """Activate a build, once its worker has connected."""
-    try:
-        await activate(client, queue, build)
-    except BuildNotActivated:
-        return False
-    except RPCError as error:
-        # A busy server drops requests, and the SDK does not repeat them with this status.
-        if error.status is not RPCStatusCode.CANCELLED:
-            raise
-        return False
-    return True
-
-
-async def test_a_build_without_workers_is_not_activated(temporal_local: Client) -> None:
-    with pytest.raises(BuildNotActivated, match="start 'countermand worker --build-id 7' first"):
-        await activate(temporal_local, "idle", "7")
-
-
 async def test_a_conversation_continues_on_the_new_version(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
     env = DemoEnv(client=temporal_local, task_queue=queue, world=world)
     talk = env.chat(model="cashier")
     async with providers_at(world.url):
         async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="1"):
-            await until(lambda: activated(temporal_local, queue, "1"))
+            await activate(temporal_local, queue, "1")
             quoted = await talk.say("a small environment in eu-west for ada@example.com at ada.example.dev")
         async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="2"):
-            await until(lambda: activated(temporal_local, queue, "2"))
+            await activate(temporal_local, queue, "2")
             placed = await talk.say("yes")
 
     assert (quoted.turn, placed.turn) == (1, 2)

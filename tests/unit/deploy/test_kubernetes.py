@@ -59,7 +59,10 @@ def test_the_manifests_follow_the_schemas(version: str) -> None:
 def test_the_containers_run_commands_that_exist() -> None:
     found = list(commands(list(resources())))
 
-    assert sorted(arguments[0] for arguments in found) == ["admin", "cache", "upgrade", "upgrade", "web", "worker"]
+    found.remove(["/opt/rollout.py", "activate"])
+    found.remove(["/opt/rollout.py", "drain"])
+
+    assert sorted(arguments[0] for arguments in found) == ["admin", "cache", "web", "worker"]
     for arguments in found:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
 

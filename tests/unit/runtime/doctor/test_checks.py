@@ -81,7 +81,7 @@ def test_a_good_installation_has_no_problem() -> None:
             temporal(builds=TaskQueueBuilds(current="2", abandoned={"1": 3})),
             "error",
             "1 has no worker for 3",
-            "upgrade adopt",
+            "move them to the current build",
         ),
         ({"redis": "redis://r can't be used"}, "warning", "redis://r can't be used", "COUNTERMAND_REDIS_URL"),
         (redis(version="6.0.16"), "error", "server 6.0.16 at", "upgrade it to 6.2"),
