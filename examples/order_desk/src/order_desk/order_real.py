@@ -44,7 +44,6 @@ from countermand.tools.providers.stripe import (
     list_holds,
     release,
 )
-from order_desk.client import configured_providers
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
@@ -100,7 +99,7 @@ async def release_order_payment(
     alternatives=["payment_method"],
     execution=Execution(timeout=timedelta(seconds=30), independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
-)
+).on_worker
 @tool(args_schema=HoldOrderPayment)
 async def hold_order_payment(
     call: StepContext, quote_id: Identifier, payment_method: PaymentMethod
@@ -121,7 +120,7 @@ async def terminate_environment(call: StepContext, result: LaunchedInstances | N
     cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
     execution=Execution(timeout=timedelta(seconds=15), provider="ec2"),
     monitoring=Monitoring(list_effects=partial(list_instances, "launch_environment")),
-)
+).on_worker
 @tool(args_schema=OfQuote)
 async def launch_environment(call: StepContext, quote_id: Identifier) -> LaunchedInstances:
     """Launch the instances of a quote."""
@@ -141,7 +140,7 @@ async def launch_environment(call: StepContext, quote_id: Identifier) -> Launche
     outbox=True,
     cost="free",
     execution=Execution(timeout=timedelta(seconds=15), max_attempts=1, provider="smtp"),
-)
+).on_worker
 @tool(args_schema=OfQuote)
 async def mail_confirmation(call: StepContext, quote_id: Identifier) -> SentMail:
     """Mail the customer an order confirmation. It is sent when the transaction commits."""
@@ -154,5 +153,7 @@ TOOLSET = Toolset(
     AWS,
     MAIL,
     STRIPE,
-    Toolset(hold_order_payment, launch_environment, mail_confirmation, lifespan=configured_providers),
+    hold_order_payment,
+    launch_environment,
+    mail_confirmation,
 )
