@@ -265,7 +265,8 @@ class SagaTool(WrappingTool):
             raise TypeError(f"{self.name}() takes the arguments ({', '.join(names)})")
 
         given = dict(zip(names, args, strict=False)) | kwargs
-        if inspect.iscoroutinefunction(code_of(self.wrapped)):
+        # A provider's tool is awaited on its worker, so sync code can call it too.
+        if inspect.iscoroutinefunction(code_of(self.wrapped)) and not self.declaration.needs_worker:
             return self.ainvoke(given)
         return self.invoke(given)
 
