@@ -61,14 +61,12 @@ class NoticeKind(StrEnum):
 
     Attributes:
         ROLLBACK: The report of a turn that did not commit.
-        SUMMARY: What replaces the old messages of a long conversation.
         SETTLEMENT: How a rollback has ended, if that was after its turn.
         EDIT: What remains of the messages that an edit has withdrawn.
         REMINDER: Which call is missing. It is only in a prompt, and no conversation keeps it.
     """
 
     ROLLBACK = "rollback"
-    SUMMARY = "summary"
     SETTLEMENT = "settlement"
     EDIT = "edit"
     REMINDER = "reminder"

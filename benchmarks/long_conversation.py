@@ -22,14 +22,13 @@ from statistics import median
 from typing import Annotated, Any, NotRequired
 
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
-from langchain.agents.middleware import AgentState, after_agent
+from langchain.agents.middleware import AgentState, SummarizationMiddleware, after_agent
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from redis import Redis
 from typing_extensions import override
 
 from countermand import Countermand, Settings, compensable
-from countermand.agents import LedgerSummaryMiddleware
 from countermand.application.conversation import Conversation
 from countermand.runtime.embedded import use_servers
 from countermand.testing import OfflineModel
@@ -70,7 +69,7 @@ def count(state: Counted, _runtime: object) -> dict[str, object]:
 
 
 def agent() -> Any:  # noqa: ANN401 - LangGraph's graphs have no common public type
-    summaries = LedgerSummaryMiddleware(Clerk(), trigger=("messages", 40), keep=("messages", 8))
+    summaries: Any = SummarizationMiddleware(Clerk(), trigger=("messages", 40), keep=("messages", 8))
     middleware: list[Any] = [summaries, count]
     return create_agent(Clerk(), [book], middleware=middleware)
 

@@ -104,8 +104,6 @@ class SessionInput(FrozenModel):
     contents: tuple[str, ...] = Field(default=(), description="The ``SendMessageRequest.content`` of each turn.")
     rolled_back: tuple[int, ...] = Field(default=(), description="The turns whose ids may be tried again.")
     kept_turns: tuple[int, ...] = Field(default=(), description="The turns that were answered, and not withdrawn.")
-    # The turns that have begun a saga which may have had effects. A summary of the conversation lists those sagas.
-    turns_with_effects: tuple[int, ...] = ()
     # The sagas whose rollback is under way, or needs an operator. A later turn must not repeat their calls.
     unresolved_sagas: tuple[str, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")

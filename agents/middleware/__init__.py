@@ -1,4 +1,4 @@
-"""Optional parts for agents in a wrapped graph: reminders, summarization, handoffs, and a model for each turn.
+"""Optional parts for agents in a wrapped graph: reminders, handoffs, and a model for each turn.
 
 May import ``langgraph`` and the layers below it.
 """

@@ -9,7 +9,7 @@ Example::
     front = create_agent(model, [handoff("back", ["book_flight"])], name="front")
     back = create_agent(model, [book_flight], name="back")
 
-    graph = StateGraph(SharedState)
+    graph = StateGraph(MessagesState)
     for agent in (front, back):
         graph.add_node(agent)
         graph.add_conditional_edges(agent.name, next_agent)
@@ -18,39 +18,18 @@ Example::
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, TypedDict, cast
+from typing import Any
 
-from langchain_core.messages import AnyMessage, BaseMessage, ToolMessage
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, tool
-from langgraph.graph import END, add_messages
+from langgraph.graph import END
 
 from countermand.agents.langgraph.graph_tools import HANDOFF_DESTINATION
-from countermand.agents.messages import NoticeKind, is_notice
 
 HANDOFF_TOOLS = "countermand_handoff_tools"
 """The entry of a handoff's metadata with the names of the other agent's tools."""
 
 _TRANSFER = "transfer_to_"
-
-
-def _add_or_replace(earlier: Any, update: Any) -> list[AnyMessage]:  # noqa: ANN401 - as for add_messages
-    # An agent that has summarized returns its whole list, which begins with the summary. That list has no removals, so
-    # ``add_messages`` would keep the messages that the summary covers.
-    match update:
-        case [BaseMessage() as first, *_] if is_notice(first, NoticeKind.SUMMARY):
-            return [*update]
-        case _:
-            return cast("list[AnyMessage]", add_messages(earlier, update))
-
-
-class SharedState(TypedDict):
-    """LangGraph's ``MessagesState`` for a graph of agents: a summary that one of them makes shortens it for all.
-
-    Attributes:
-        messages: The conversation.
-    """
-
-    messages: Annotated[list[AnyMessage], _add_or_replace]
 
 
 def handoff(agent: str, tools: Sequence[str]) -> BaseTool:

@@ -18,7 +18,7 @@ TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
 """The variable for the seconds that a model may be silent; a response that keeps arriving may take longer."""
 
 WINDOW = "COUNTERMAND_MODEL_WINDOW"
-"""The variable for the tokens that a request may have; by default they are read from the model's profile."""
+"""The variable for the context window of Ollama's models, in tokens."""
 
 _SECONDS = TypeAdapter[float](Annotated[float, Field(gt=0, le=3_600)])
 _TOKENS = TypeAdapter[int | None](Annotated[int | None, Field(ge=1_000)])

@@ -22,7 +22,7 @@ PUBLIC = {
         read_only restorable AccessDenied TenantScope
     """,
     "countermand.agents": """
-        LedgerSummaryMiddleware ModelPrice ModelUnavailable ReminderMiddleware SharedState
+        ModelPrice ModelUnavailable ReminderMiddleware
         TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """

@@ -20,7 +20,6 @@ OPAQUE = {
     "ToolDecorator",
     "SessionFeed",
     "KeepOpenMiddleware",
-    "LedgerSummaryMiddleware",
     "SagaTool",
     "SessionPolicyState",
     "Settings",

@@ -42,7 +42,6 @@ from countermand.agents.chat.workflows.session_turn import (
     summary_of_turn,
     turn_id_of,
 )
-from countermand.agents.middleware.ledger_summary import TRANSACTIONS
 from countermand.cache.values import FactConflict, PutFactRequest, SessionFact, SessionFacts
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import owned_by
@@ -103,7 +102,6 @@ class ChatSession:
         # How the turns have ended. ``SessionInput`` describes each of these.
         self._rolled_back = {*start.rolled_back}
         self._kept_turns = [*start.kept_turns]
-        self._turns_with_effects = [*start.turns_with_effects]
         self._unresolved_sagas = {*start.unresolved_sagas}
         self._open_since = start.open_since
         # The reports of rollbacks that have ended after their turns, and that the context does not mention yet.
@@ -245,11 +243,6 @@ class ChatSession:
         newest = tuple(self._ticket(turn) for turn in turns[-SHOWN_TURNS:])
         return SessionStatus(session=self._id, tenant=self._start.tenant, context=self._context, turns=newest)
 
-    @workflow.query(name=TRANSACTIONS)
-    def transactions(self) -> list[str]:
-        """The ids of the sagas that may have had effects, oldest first."""
-        return [self._saga_id(turn) for turn in self._turns_with_effects]
-
     @workflow.query(name="countermand.facts")
     def facts(self) -> SessionFacts:
         """The facts that tools and MCP clients stored."""
@@ -371,10 +364,6 @@ class ChatSession:
             summary = TurnSummary(context=self._context)
         self._context = summary.context
 
-        # Without ``keep_open``, no saga is ever open, and each turn begins one.
-        begins_saga = self._open_since in {None, request.turn}
-        if begins_saga and summary.had_effects:
-            self._turns_with_effects.append(request.turn)
         # The saga of a terminated turn, which has no outcome, is yet to be undone by its recovery.
         if summary.ending in {None, TurnOutcome.COMPENSATING, TurnOutcome.NEEDS_ATTENTION}:
             self._unresolved_sagas.add(self._saga_id(self._open_since or request.turn))
@@ -383,6 +372,8 @@ class ChatSession:
             return
 
         self._kept_turns.append(request.turn)
+        # Without ``keep_open``, no saga is ever open, and each turn begins one.
+        begins_saga = self._open_since in {None, request.turn}
         if summary.ending is not TurnOutcome.OPEN:
             self._open_since = None
         # Only a saga's first message may be tried again. A later one, such as "yes", means nothing by itself.
@@ -426,7 +417,6 @@ class ChatSession:
                 "contents": tuple(message.content for message in self._accepted),
                 "rolled_back": tuple(sorted(self._rolled_back)),
                 "kept_turns": tuple(self._kept_turns),
-                "turns_with_effects": tuple(self._turns_with_effects),
                 "unresolved_sagas": tuple(sorted(self._unresolved_sagas)),
                 "open_since": self._open_since,
                 "queued": tuple(self._queue),

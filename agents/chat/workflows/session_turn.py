@@ -86,12 +86,10 @@ class TurnSummary(FrozenModel):
     Attributes:
         context: The context that the next turn continues.
         ending: None if the turn's workflow was terminated.
-        had_effects: Whether its saga has steps that had an effect, or may have had one.
     """
 
     context: ContextRef | None
     ending: TurnOutcome | None = None
-    had_effects: bool = True
 
 
 class LateRollbackReports(FrozenModel):
@@ -126,7 +124,6 @@ class SessionTurn:
         turn: TurnInput = await _in_store("open_turn", [request], TurnInput)
         result = await self._run_turn(turn, turn_id_of(request.session, request.turn))
         if result is None:
-            # Nothing tells what a terminated turn has done, so ``had_effects`` keeps its default.
             return TurnSummary(context=turn.context)
 
         if turn.refusal:
@@ -135,8 +132,7 @@ class SessionTurn:
             context = turn.context
         else:
             context = await _in_store("keep_turn", [turn, result], ContextRef | None)
-        had_effects = bool(result.saga.steps) and not result.no_effect
-        return TurnSummary(context=context, ending=result.ending, had_effects=had_effects)
+        return TurnSummary(context=context, ending=result.ending)
 
     async def _run_turn(self, turn: TurnInput, turn_id: str) -> TurnResult | None:
         """Start the turn's workflow and return its result; None if it was terminated."""

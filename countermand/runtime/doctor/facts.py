@@ -96,7 +96,7 @@ _NOT_SETTINGS = {
         default="`120`", purpose="Seconds until a silent model provider counts as failed."
     ),
     "MODEL_WINDOW": EnvironmentVariable(
-        default="by the model's profile", purpose="The tokens that a request to a model may have."
+        default="that of the server", purpose="The context window of Ollama's models, in tokens."
     ),
     "TEST_FOLDER": EnvironmentVariable(
         default="", purpose="Set by the pytest plugin: use only embedded servers in this folder, whatever else is set."

@@ -24,7 +24,7 @@ from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPolicy, interrupt
 from typing_extensions import override
 
-from countermand.agents import SharedState, handoff, next_agent
+from countermand.agents import handoff, next_agent
 from countermand.agents.langgraph.builtin_tools import commit_transaction
 from countermand.testing import OfflineModel
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
@@ -444,7 +444,7 @@ class Builder:
         if Option.HANDOFF not in agent.options:
             return self._member(agent, _Model(program=agent, account=account), [], **options)
 
-        team: Any = StateGraph(SharedState).add_edge(START, "front")
+        team: Any = StateGraph(MessagesState).add_edge(START, "front")
         for name, colleague in (("front", "back"), ("back", "front")):
             transfer = _transfer_to(colleague, agent)
             model = _TeamModel(program=agent, account=account, transfer=transfer.name)

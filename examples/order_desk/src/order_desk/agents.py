@@ -12,12 +12,11 @@ from typing import Any
 
 from langchain.agents import create_agent
 from langchain_core.tools import BaseTool
-from langgraph.graph import END, START, StateGraph
+from langgraph.graph import END, START, MessagesState, StateGraph
 
 from countermand import Countermand, Limit, Limits, Policy, abort_transaction
 from countermand.agents import (
     ReminderMiddleware,
-    SharedState,
     TurnContext,
     TurnMiddleware,
     handoff,
@@ -92,7 +91,7 @@ fulfilment = agent(
     send_confirmation,
 )
 
-graph = StateGraph(SharedState, context_schema=TurnContext)
+graph = StateGraph(MessagesState, context_schema=TurnContext)
 for member in (concierge, billing, infrastructure, fulfilment):
     graph.add_node(member)
 graph.add_edge(START, "concierge")

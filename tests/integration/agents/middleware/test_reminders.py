@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.graph import START, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 
 from countermand import Countermand, Policy, SagaRolledBack, abort_transaction, compensable
-from countermand.agents import ReminderMiddleware, SharedState, TurnMiddleware, handoff, next_agent
+from countermand.agents import ReminderMiddleware, TurnMiddleware, handoff, next_agent
 from countermand.testing import ScriptCall, ScriptedModel, ScriptExpectation, ScriptStep
 from tests.support.own_graphs import GO, THREAD, Desk
 
@@ -71,7 +71,7 @@ def test_a_reminder_names_the_handoff_to_the_agent_with_the_missing_tool(sagas: 
         "front": [shop.book, handoff("support", ["help"]), handoff("billing", ["pay"])],
         "billing": [shop.pay],
     }
-    graph = StateGraph(SharedState)
+    graph = StateGraph(MessagesState)
     for name, own in tools.items():
         graph.add_node(create_agent(model, own, name=name, middleware=[ReminderMiddleware(is_confirmed=bool)]))
         graph.add_conditional_edges(name, next_agent)

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
+from langchain.agents.middleware import SummarizationMiddleware
 from langchain_core.messages import ToolMessage
 
 from countermand import Policy, SagaState
 from countermand.agents import TurnContext, TurnMiddleware
 from countermand.agents.chat.serving.graph_state import ChatGraph
 from countermand.agents.chat.turn_io import TurnResult
-from countermand.agents.models.clients import WINDOW
 from countermand.agents.models.scripted import ScriptCall, ScriptExpectation, ScriptStep
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
@@ -19,7 +19,7 @@ from order_desk.agents import desk
 from order_desk.mail import read_mail
 from tests.support.models.chat_orders import BYE, CHARGE, KINDS, QUOTE, QUOTED, TEXT, calls
 from tests.support.models.desks import WHOLE_ORDERS, order_desk
-from tests.support.own_graphs import says
+from tests.support.own_graphs import Scripted, says
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.env import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
@@ -140,11 +140,11 @@ async def test_a_customers_mail_is_read(saga_env: DemoEnv) -> None:
 
 
 async def test_a_turn_that_reads_without_end_is_stopped_although_it_is_summarized(
-    saga_env: DemoEnv, script: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
-    monkeypatch.setenv(WINDOW, "16000")
     await saga_env.world.seed(letters=[{"sender": "ada@example.com", "subject": "Hello", "body": "x" * 19_000}])
-    middleware: list[Any] = [TurnMiddleware(max_model_calls=8)]
+    summaries: Any = SummarizationMiddleware(Scripted(script=[]), trigger=("tokens", 12_000), keep=("messages", 2))
+    middleware: list[Any] = [summaries, TurnMiddleware(max_model_calls=8)]
     reader: Any = create_agent(says(), [read_mail], middleware=middleware, context_schema=TurnContext)
     read = calls(("read_mail", {"sender": "ada@example.com"}))
     result = await saga_env.chat(graph=reader, model=script(*[read] * 20)).say("read it again and again")

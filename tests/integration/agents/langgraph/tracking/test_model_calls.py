@@ -7,7 +7,7 @@ from typing import Any, Self
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.middleware import HumanInTheLoopMiddleware, SummarizationMiddleware
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.outputs import ChatResult
@@ -18,7 +18,6 @@ from pydantic import Field
 from typing_extensions import override
 
 from countermand import Countermand, SagaReport, SagaRolledBack
-from countermand.agents import LedgerSummaryMiddleware
 from countermand.agents.chat.workflows.graph_turn import usage_in
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.entries import AuditEntry
@@ -132,10 +131,10 @@ class Small(Obedient):
         return super()._generate(messages)
 
 
-@pytest.mark.parametrize(("served", "trigger"), [(False, ("messages", 5)), (False, None), (True, None)])
-def test_a_summary_lists_the_transactions(sagas: Countermand, desk: Desk, served: bool, trigger: Any) -> None:
+@pytest.mark.parametrize("served", [False, True])
+def test_langchains_summaries_shorten_a_conversation(sagas: Countermand, desk: Desk, served: bool) -> None:
     model = Small(script=[])
-    summaries = LedgerSummaryMiddleware(Scripted(script=[]), trigger=trigger, keep=("messages", 3))
+    summaries: Any = SummarizationMiddleware(Scripted(script=[]), trigger=("messages", 5), keep=("messages", 3))
     agent: Any = sagas.wrap(create_agent(model, [desk.book], middleware=[summaries], checkpointer=InMemorySaver()))
     chat = sagas.chat(sagas.serve(agent, name="summarized")) if served else None
 
@@ -143,8 +142,7 @@ def test_a_summary_lists_the_transactions(sagas: Countermand, desk: Desk, served
         _ = chat.say(text) if chat else agent.invoke({"messages": [text]}, THREAD)
 
     assert desk.booked == ["flight", "hotel"]
-    assert 'committed. book [done] {"what": "flight"}' in model.prompts[-1]
-    assert 'open. book [done] {"what": "hotel"}' in model.prompts[-1]
+    assert "Here is a summary" in model.prompts[-1]
     assert served or agent.get_state(THREAD).values["messages"][0].text == model.prompts[-1]
 
 
