@@ -1,9 +1,6 @@
 from countermand.agents.chat.turn_io import TurnResult as TurnResult
 from countermand.agents.langgraph.builtin_tools import revoke_transaction as revoke_transaction
 from countermand.agents.langgraph.builtin_tools import run_script as run_script
-from countermand.agents.middleware.handoffs import handoff as handoff
-from countermand.agents.middleware.handoffs import next_agent as next_agent
-from countermand.agents.middleware.reminders import ReminderMiddleware as ReminderMiddleware
 from countermand.agents.middleware.turn_context import TurnContext as TurnContext
 from countermand.agents.middleware.turn_middleware import TurnMiddleware as TurnMiddleware
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable

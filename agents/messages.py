@@ -63,13 +63,11 @@ class NoticeKind(StrEnum):
         ROLLBACK: The report of a turn that did not commit.
         SETTLEMENT: How a rollback has ended, if that was after its turn.
         EDIT: What remains of the messages that an edit has withdrawn.
-        REMINDER: Which call is missing. It is only in a prompt, and no conversation keeps it.
     """
 
     ROLLBACK = "rollback"
     SETTLEMENT = "settlement"
     EDIT = "edit"
-    REMINDER = "reminder"
 
 
 _NOTICE = "countermand_notice"
@@ -89,20 +87,6 @@ def is_notice(message: BaseMessage, notice: NoticeKind) -> bool:
 def is_any_notice(message: BaseMessage) -> bool:
     """Return True if Countermand has written a message, and not the user or the model."""
     return any(is_notice(message, notice) for notice in NoticeKind)
-
-
-_REMINDERS = "countermand_reminders"
-"""The key in a message's ``response_metadata``."""
-
-
-def with_reminders(response: AIMessage, reminders: int) -> AIMessage:
-    """Mark a response with the number of premature responses that reminders discarded before it."""
-    return response.model_copy(update={"response_metadata": {**response.response_metadata, _REMINDERS: reminders}})
-
-
-def reminders_before(message: BaseMessage) -> int:
-    """The number of reminders that it took to get a response; 0 for any other message."""
-    return message.response_metadata.get(_REMINDERS, 0)
 
 
 def as_json(messages: Sequence[AnyMessage]) -> tuple[JsonObject, ...]:

@@ -26,7 +26,7 @@ from countermand.tools.adapters.saga_tool import DECLARED, SagaTool
 from countermand.tools.registry import ToolRegistry
 
 HANDOFF_DESTINATION = "__handoff_destination"
-"""The entry of a tool's metadata by which ``langgraph-swarm``, ``langgraph-supervisor`` and ``handoff`` mark theirs."""
+"""The entry of a tool's metadata by which ``langgraph-swarm`` and ``langgraph-supervisor`` mark their handoffs."""
 
 
 def tool_nodes_in(graph: AnyGraph) -> Iterator[ToolNode]:

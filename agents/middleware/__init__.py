@@ -1,4 +1,4 @@
-"""Optional parts for agents in a wrapped graph: reminders, handoffs, and a model for each turn.
+"""The optional middleware by which an agent follows the options of a turn, such as its model.
 
 May import ``langgraph`` and the layers below it.
 """

@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.tracking.model_calls import MODEL_NAME
-from countermand.agents.messages import NoticeKind, is_notice, provider_messages, reminders_before
+from countermand.agents.messages import provider_messages
 from countermand.agents.middleware.turn_context import TurnContext
 from countermand.agents.models.allowed_files import script_version
 from countermand.agents.models.failures import is_overflow, is_temporary
@@ -126,10 +126,9 @@ def _count_call(messages: Sequence[AnyMessage]) -> int:
 
 
 def _responses_in_turn(messages: Sequence[AnyMessage]) -> int:
-    """Count the answers since the user's last message, including the premature ones that reminders have dropped."""
-    without_reminder = (message for message in reversed(messages) if not is_notice(message, NoticeKind.REMINDER))
-    of_turn = takewhile(lambda message: not isinstance(message, HumanMessage), without_reminder)
-    return sum(1 + reminders_before(message) for message in of_turn if isinstance(message, AIMessage))
+    """Count the answers since the user's last message."""
+    of_turn = takewhile(lambda message: not isinstance(message, HumanMessage), reversed(messages))
+    return sum(isinstance(message, AIMessage) for message in of_turn)
 
 
 def _cause_of(error: Exception) -> RollbackCause:

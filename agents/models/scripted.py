@@ -39,7 +39,7 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand._files import dotted, reading_file
-from countermand.agents.messages import is_any_notice, reminders_before, split_words
+from countermand.agents.messages import is_any_notice, split_words
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.recording import script_of
 from countermand.saga.model.lock_names import ALREADY_DONE
@@ -59,8 +59,7 @@ class OfflineModel(BaseChatModel):
     """The base class of a chat model without a provider, such as a stub that follows rules.
 
     Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: the
-    report of a ``rollback``, its later ``settlement``, what remains after an ``edit``,
-    and a ``reminder``.
+    report of a ``rollback``, its later ``settlement``, and what remains after an ``edit``.
 
     Attributes:
         offered: The tools that it may call, in OpenAI's form.
@@ -314,8 +313,8 @@ class ScriptedModel(OfflineModel):
 
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
-        # Each earlier answer in the conversation has used up one step, and so has each that a reminder has dropped.
-        step_no = sum(1 + reminders_before(message) for message in messages if _is_scripted(message)) + 1
+        # Each earlier answer in the conversation has used up one step.
+        step_no = sum(map(_is_scripted, messages)) + 1
         where = f"{self.source}, step {step_no}"
         if step_no > len(self.steps):
             raise ScriptMismatch(

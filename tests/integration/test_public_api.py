@@ -22,8 +22,8 @@ PUBLIC = {
         read_only restorable AccessDenied TenantScope
     """,
     "countermand.agents": """
-        ModelPrice ModelUnavailable ReminderMiddleware
-        TurnContext TurnMiddleware TurnResult handoff next_agent plan_script_tool revoke_transaction run_script
+        ModelPrice ModelUnavailable
+        TurnContext TurnMiddleware TurnResult plan_script_tool revoke_transaction run_script
     """,
     "countermand.cache": """
         Cipher ContextCache RedisConnection SessionFeed

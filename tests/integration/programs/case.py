@@ -84,7 +84,7 @@ class Option(StrEnum):
     HANDOFF = auto()
     """An agent is a team of two, who hand over with ``Command.PARENT`` after each turn."""
     OWN_HANDOFF = auto()
-    """A team uses Countermand's ``handoff()`` instead."""
+    """A team uses the demo's ``handoff()`` instead."""
     UNLISTED = auto()
     """A team's handoff tool is not listed in ``reads``."""
     MIXED = auto()

@@ -24,9 +24,9 @@ from langgraph.graph import END, START, MessagesState, StateGraph, add_messages
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, TimeoutPolicy, interrupt
 from typing_extensions import override
 
-from countermand.agents import handoff, next_agent
 from countermand.agents.langgraph.builtin_tools import commit_transaction
 from countermand.testing import OfflineModel
+from order_desk.handoffs import handoff, next_agent
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
 from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of
 from tests.integration.programs.world import NODE_TIMEOUT, Transient, World, new_receipt

@@ -37,7 +37,7 @@ class QuoteCheckMiddleware(AgentMiddleware[Any, Any, Any]):
 
 def has_confirmed_quote(messages: Sequence[AnyMessage]) -> bool:
     """Whether the customer's last message is a plain yes, and the last quote came before it."""
-    earlier, turn = _split_at_last_message(messages)
+    earlier, turn = split_at_last_message(messages)
     is_yes = bool(turn) and confirms(turn[0].text)
     return is_yes and bool(_quotes_in(earlier)) and not _quotes_in(turn)
 
@@ -56,7 +56,7 @@ def _difference_from_quote(messages: Sequence[AnyMessage], next_call: ToolCall) 
     if not quotes:
         return "the conversation has no quote to compare the order with"
     quote = quotes[-1]
-    _, turn = _split_at_last_message(messages)
+    _, turn = split_at_last_message(messages)
     made = _successful_calls(turn)
 
     if any(call["args"].get("quote_id", quote.quote_id) != quote.quote_id for call in [*made, next_call]):
@@ -80,7 +80,7 @@ def _difference_from_quote(messages: Sequence[AnyMessage], next_call: ToolCall) 
     return None
 
 
-def _split_at_last_message(messages: Sequence[AnyMessage]) -> tuple[Sequence[AnyMessage], Sequence[AnyMessage]]:
+def split_at_last_message(messages: Sequence[AnyMessage]) -> tuple[Sequence[AnyMessage], Sequence[AnyMessage]]:
     """Return the messages before the customer's last one, and the messages from that one on."""
     start = max((place for place, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
     return messages[:start], messages[start:]

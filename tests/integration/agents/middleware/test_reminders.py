@@ -3,20 +3,22 @@
 # pyright: reportUnknownMemberType=false
 """An agent that stops halfway through an ``all_or_none`` group is reminded, unless it has a reason to stop."""
 
-from collections.abc import Sequence
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent
+from langchain_core.messages import AIMessage, BaseMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
+from pydantic import Field
+from typing_extensions import override
 
 from countermand import Countermand, Policy, SagaRolledBack, abort_transaction, compensable
-from countermand.agents import ReminderMiddleware, TurnMiddleware, handoff, next_agent
 from countermand.testing import ScriptCall, ScriptedModel, ScriptExpectation, ScriptStep
+from order_desk.handoffs import handoff, next_agent
+from order_desk.reminders import ReminderMiddleware
 from tests.support.own_graphs import GO, THREAD, Desk
 
 POLICY = Policy(all_or_none=(("book", "pay"),))
@@ -32,6 +34,19 @@ BOOK = calls("book", what="room")
 PAY = calls("pay", what="bill")
 
 
+class Sequential(ScriptedModel):
+    """Uses up a step with each request, also if a reminder drops the answer from the conversation."""
+
+    # A list, so that the copies which ``bind_tools`` makes share it.
+    answers: list[AIMessage] = Field(default_factory=list[AIMessage])
+
+    @override
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        answer = super().answer([*self.answers, messages[-1]])
+        self.answers.append(answer)
+        return answer
+
+
 class Shop(Desk):
     def __init__(self, **options: Any) -> None:
         super().__init__()
@@ -42,10 +57,10 @@ class Shop(Desk):
 
         self.pay = pay
 
-    def clerk(self, *steps: ScriptStep, before: Sequence[Any] = (), is_confirmed: bool = True, **options: Any) -> Any:
-        middleware = [*before, ReminderMiddleware(is_confirmed=lambda _: is_confirmed)]
+    def clerk(self, *steps: ScriptStep, is_confirmed: bool = True, **options: Any) -> Any:
+        middleware = [ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=lambda _: is_confirmed)]
         tools = [self.book, self.pay, abort_transaction]
-        return create_agent(ScriptedModel(steps=steps), tools, middleware=middleware, **options)
+        return create_agent(Sequential(steps=steps), tools, middleware=middleware, **options)
 
 
 async def test_a_reminded_agent_finishes_and_nobody_sees_its_premature_answer(sagas: Countermand) -> None:
@@ -66,14 +81,18 @@ async def test_a_reminded_agent_finishes_and_nobody_sees_its_premature_answer(sa
 def test_a_reminder_names_the_handoff_to_the_agent_with_the_missing_tool(sagas: Countermand) -> None:
     shop = Shop()
     hands_over = calls("transfer_to_billing", after="pay has not been called. Call transfer_to_billing now.")
-    model = ScriptedModel(steps=(BOOK, PREMATURE, hands_over, PREMATURE, PAY, DONE))
+    model = Sequential(steps=(BOOK, PREMATURE, hands_over, PREMATURE, PAY, DONE))
     tools: dict[str, list[Any]] = {
         "front": [shop.book, handoff("support", ["help"]), handoff("billing", ["pay"])],
         "billing": [shop.pay],
     }
     graph = StateGraph(MessagesState)
     for name, own in tools.items():
-        graph.add_node(create_agent(model, own, name=name, middleware=[ReminderMiddleware(is_confirmed=bool)]))
+        graph.add_node(
+            create_agent(
+                model, own, name=name, middleware=[ReminderMiddleware(POLICY.all_or_none[0], is_confirmed=bool)]
+            )
+        )
         graph.add_conditional_edges(name, next_agent)
 
     sagas.wrap(graph.add_edge(START, "front").compile(), policy=POLICY).invoke(GO)
@@ -121,15 +140,6 @@ def test_a_question_for_a_confirmation_gets_no_reminder(sagas: Countermand) -> N
     assert shop.made == ["room"]
 
 
-def test_a_saga_that_stays_open_gets_no_reminder(sagas: Countermand) -> None:
-    shop = Shop()
-    clerk = shop.clerk(BOOK, ScriptStep(say="Anything else?"), PAY, DONE, checkpointer=InMemorySaver())
-
-    sagas.wrap(clerk, policy=POLICY, keep_open=timedelta(seconds=30)).invoke(GO, THREAD)
-
-    assert shop.booked == ["room"]
-
-
 def test_a_reminded_call_needs_its_approval_and_a_rejection_ends_the_reminders(sagas: Countermand) -> None:
     shop = Shop(approval="always")
     clerk = shop.clerk(BOOK, PREMATURE, PAY, PREMATURE, PAY, DONE, checkpointer=InMemorySaver())
@@ -140,18 +150,6 @@ def test_a_reminded_call_needs_its_approval_and_a_rejection_ends_the_reminders(s
         agent.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
 
     assert (shop.made, shop.booked) == (["room"], [])
-
-
-@pytest.mark.parametrize(("limit", "booked"), [(4, []), (5, ["bill", "room"])])
-def test_reminders_count_as_model_calls(sagas: Countermand, limit: int, booked: list[str]) -> None:
-    shop = Shop()
-    clerk = shop.clerk(BOOK, PREMATURE, PREMATURE, PAY, DONE, before=[TurnMiddleware(max_model_calls=limit)])
-
-    with suppress(SagaRolledBack):
-        sagas.wrap(clerk, policy=POLICY).invoke(GO)
-
-    assert "bill" in shop.made
-    assert shop.booked == booked
 
 
 def test_no_effect_runs_after_an_abort(sagas: Countermand) -> None:

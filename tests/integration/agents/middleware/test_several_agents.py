@@ -9,8 +9,9 @@ from langchain.agents import create_agent
 from langgraph.graph import START, MessagesState, StateGraph
 
 from countermand import Countermand, Limit, Limits, Policy, SagaRolledBack
-from countermand.agents import TurnMiddleware, handoff, next_agent
+from countermand.agents import TurnMiddleware
 from countermand.saga import CauseKind
+from order_desk.handoffs import handoff, next_agent
 from tests.support.own_graphs import GO, NAMES_SUBAGENTS, Desk, Scripted
 
 pytestmark = pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not show the name of an agent")

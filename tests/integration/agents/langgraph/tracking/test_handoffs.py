@@ -16,7 +16,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command
 
 from countermand import Countermand, SagaRolledBack, SagaState
-from countermand.agents import handoff, next_agent
+from order_desk.handoffs import handoff, next_agent
 from tests.support.models.agency import Diligent
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 

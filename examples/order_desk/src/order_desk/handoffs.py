@@ -1,20 +1,7 @@
 """The parts of a graph whose nodes are agents that hand one conversation over to each other.
 
 A handoff is a tool that ends its agent's run, and an edge that then goes to the agent which the tool has named. A
-handoff that can't end the run, because its message has other calls, returns an error
-(``agents/langgraph/tracking/handoff_guard.py``).
-
-Example::
-
-    front = create_agent(model, [handoff("back", ["book_flight"])], name="front")
-    back = create_agent(model, [book_flight], name="back")
-
-    graph = StateGraph(MessagesState)
-    for agent in (front, back):
-        graph.add_node(agent)
-        graph.add_conditional_edges(agent.name, next_agent)
-    graph.add_edge(START, "front")
-    desk = sagas.wrap(graph.compile())
+handoff that can't end the run, because its message has other calls, returns an error.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,9 +11,10 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, tool
 from langgraph.graph import END
 
-from countermand.agents.langgraph.graph_tools import HANDOFF_DESTINATION
+HANDOFF_DESTINATION = "__handoff_destination"
+"""The entry of a tool's metadata that marks it as a handoff, as in ``langgraph-swarm``. Countermand reads it too."""
 
-HANDOFF_TOOLS = "countermand_handoff_tools"
+HANDOFF_TOOLS = "handoff_tools"
 """The entry of a handoff's metadata with the names of the other agent's tools."""
 
 _TRANSFER = "transfer_to_"
