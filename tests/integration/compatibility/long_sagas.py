@@ -151,11 +151,13 @@ async def batch(sagas: Countermand, _name: str) -> list[str]:
     return [*await _ids_of(client, "BatchWorkflow"), *await _ids_of(client, "StoredData")]
 
 
-async def revocation_job(sagas: Countermand, name: str) -> list[str]:
-    await _run(sagas, _plan("book_item:room"), name)
-    preview = await sagas.apreview_revoke(Selection(id=name), by="golden")
+async def revocation_job(sagas: Countermand, _name: str) -> list[str]:
+    async with sagas.transaction() as saga:
+        await take_seat.ainvoke({"what": "2B"})
+    await (await sagas.client()).get_workflow_handle(saga.id).result()
+    preview = await sagas.apreview_revoke(Selection(id=saga.id), by="golden")
     await sagas.aconfirm_revoke(preview.id, by="golden", reason="sent back")
-    return [name, *await _ids_of(await sagas.client(), "RevocationJob")]
+    return [saga.id, *await _ids_of(await sagas.client(), "RevocationJob")]
 
 
 async def revocation_by_id(sagas: Countermand, name: str) -> list[str]:

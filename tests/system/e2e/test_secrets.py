@@ -300,8 +300,8 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
         told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
     plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
     client = await sagas.client()
-    async with Worker(client, task_queue="own", workflows=[PlannedSaga]):
-        told.append(await client.execute_workflow(PlannedSaga.run, plan, id=f"own-{how}", task_queue="own"))
+    async with Worker(client, task_queue=how, workflows=[PlannedSaga]):
+        told.append(await client.execute_workflow(PlannedSaga.run, plan, id=f"own-{how}", task_queue=how))
     told.append(await sagas.arun_batch(["an account"], idempotency_key=how, graph=served_clerk))
     return told
 

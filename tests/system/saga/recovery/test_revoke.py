@@ -47,19 +47,22 @@ async def test_a_repeated_revocation_undoes_once(saga_env: DemoEnv) -> None:
     assert (await saga_env.world.operations()).count("payments.refund") == 1
 
 
-async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: DemoEnv) -> None:
+async def test_an_order_that_was_terminated_after_its_pivot_is_not_revoked(saga_env: DemoEnv) -> None:
     terminated = await terminated_at(saga_env, "mail.send", effect="after")
     await recover(saga_env.client, terminated.id)
     with pytest.raises(NotRevocable, match="is still running"):
         await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="too early")
-    assert (await recovered(saga_env, terminated.id)).state is SagaState.COMMITTED
+    assert (await recovered(saga_env, terminated.id)).state is SagaState.NEEDS_ATTENTION
+
+    with pytest.raises(NotRevocable, match="is needs_attention"):
+        await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="changed my mind")
+
+
+async def test_a_revocation_needs_an_actor_that_the_audit_log_accepts(saga_env: DemoEnv) -> None:
+    placed = await saga_env.run_plan(*ORDER_PLAN[:2])
+
     with pytest.raises(ValueError, match="actor"):
-        await revoke(saga_env.client, terminated.id, by="ada", actor="ada", reason="not a name of the audit log")
-
-    report = await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="changed my mind")
-
-    assert report.state is SagaState.PARTLY_COMPENSATED
-    assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
+        await revoke(saga_env.client, placed.id, by="ada", actor="ada", reason="not a name of the audit log")
 
 
 async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
