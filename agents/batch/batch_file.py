@@ -29,7 +29,7 @@ from pydantic import Field, JsonValue, StringConstraints, ValidationError, creat
 from pydantic_core import ErrorDetails
 
 from countermand.agents.batch.lines import BatchLine
-from countermand.agents.chat.runtime_context import context_for, converted, settable_fields
+from countermand.agents.chat.runtime_context import context_for, settable_fields, with_line_values
 from countermand.agents.chat.served_graph import RESERVED_KEY, ServedGraph
 from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.allowed_files import uses_file
@@ -172,22 +172,16 @@ class ParsedBatchFile(FrozenModel):
         """Return a copy in which the lines whose context does not fit the graph's schema count as bad."""
         lines: list[BatchLine] = []
         bad = [*self.bad]
+        schema = graph.context_schema
         for line in self.lines:
             try:
-                _check_context(line, graph.context_schema, principal)
+                with_line_values(schema, context_for(schema, line.principal_in(principal)), line.context)
             except (TypeError, ValueError) as error:
                 bad.append(InvalidBatchLine(number=line.number, field="context", reason=as_one_line(error)[:300]))
             else:
                 lines.append(line)
         bad.sort(key=lambda line: line.number)
         return self.model_copy(update={"lines": tuple(lines), "bad": tuple(bad)})
-
-
-def _check_context(line: BatchLine, schema: type | None, principal: Principal) -> None:
-    """Build a line's context as LangGraph will, so that the schema's required fields and validators apply."""
-    if schema is not None and line.context:
-        filled = context_for(schema, line.principal_in(principal)) or {}
-        schema(**filled, **converted(schema, line.context))
 
 
 class _LineFields(FrozenModel):

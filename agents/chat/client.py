@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Self
 
+from pydantic import ValidationError
 from temporalio.client import (
     Client,
     WithStartWorkflowOperation,
@@ -112,8 +113,23 @@ class TurnTerminated(CountermandError):
 
 
 async def read_session(client: Client, session: str) -> SessionInput | None:
-    """Return the start input of a session, which fixes its graph and model; None if the session does not exist."""
-    return await if_found(read_start_input(client, session, SessionInput))
+    """Return the start input of a session, which fixes its graph and model; None if the session does not exist.
+
+    Raises:
+        SessionClosed: The name is taken by another workflow, or by the sagas of a batch or an expired conversation.
+    """
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    taken = SessionClosed(f"the name {session!r} is taken: choose another one for this conversation")
+    try:
+        began = await if_found(read_start_input(client, session, SessionInput))
+    except ValidationError:
+        # That error would quote the other workflow's input.
+        raise taken from None
+    # The new turns would get the ids of those sagas, which could then no longer be revoked.
+    if began is None and await records_of(client).states_in_batch(session):
+        raise taken
+    return began
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,9 +6,11 @@ the CSV cell ``false`` would reach a ``bool`` field as a text, which is true.
 
 from collections.abc import Mapping
 from functools import lru_cache
+from inspect import get_annotations
 from typing import Any, NotRequired, Required, get_args, get_origin, get_type_hints
 
-from pydantic import BaseModel, ConfigDict, ValidationError, create_model
+from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, create_model
+from pydantic.dataclasses import is_pydantic_dataclass
 
 from countermand.agents.middleware.turn_context import TurnContext
 from countermand.saga.model.types import ANONYMOUS, Principal
@@ -26,7 +28,7 @@ def context_for(
     known: dict[str, object] = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
     if is_turn_context(schema):
         known |= {"model": model, "confirmed": confirmed}
-    fields = get_type_hints(schema)
+    fields = _field_names(schema)
     return {name: value for name, value in known.items() if name in fields}
 
 
@@ -37,27 +39,49 @@ def is_turn_context(schema: object) -> bool:
 
 def settable_fields(schema: type | None) -> tuple[str, ...]:
     """The fields that a line can set, because ``context_for`` does not fill them."""
-    filled = context_for(schema, ANONYMOUS)
-    if filled is None:
+    if schema is None:
         return ()
-    return tuple(name for name in get_type_hints(schema) if name not in filled)
+    filled = context_for(schema, ANONYMOUS) or {}
+    return tuple(name for name in _field_names(schema) if name not in filled)
 
 
-def converted(schema: type | None, values: Mapping[str, object]) -> dict[str, object]:
-    """Convert a line's values to the types of their fields. Raises ``ValueError``, which names the field."""
-    fields: dict[str, object] = {}
+def _field_names(schema: type) -> list[str]:
+    # The annotations are not evaluated, because a type may be imported only for type checkers.
+    return [name for base in schema.__mro__ if base is not BaseModel for name in get_annotations(base)]
+
+
+def with_line_values(schema: type | None, filled: dict[str, object] | None, values: Mapping[str, object]) -> object:
+    """Add a line's values to what ``context_for`` has filled, and return the context with which the graph runs.
+
+    Raises:
+        ValueError: A value does not fit its field.
+        TypeError: A required field has no value.
+    """
+    if schema is None or not values:
+        return filled
+    fields = dict(filled or {})
     for name, value in values.items():
         try:
             fields[name] = dict(_model_of_field(schema, name)(value=value))["value"]
         except ValidationError as error:
             raise ValueError(f"{name} is {value!r}: {error.errors()[0]['msg']}") from None
-    return fields
+        except NameError as error:
+            raise ValueError(f"the types of {schema.__name__} can't be read: import {error.name} at run time") from None
+    if _validates_itself(schema):
+        # Its constructor would silently ignore the name of a field that has an alias.
+        return TypeAdapter[object](schema).validate_python(fields, by_name=True)
+    return schema(**fields)
+
+
+def _validates_itself(schema: type) -> bool:
+    return issubclass(schema, BaseModel) or is_pydantic_dataclass(schema)
 
 
 @lru_cache(maxsize=256)
-def _model_of_field(schema: type | None, name: str) -> type[BaseModel]:
+def _model_of_field(schema: type, name: str) -> type[BaseModel]:
     """A model whose only field, ``value``, has the type of one field of a schema."""
-    annotation: Any = get_type_hints(schema, include_extras=True)[name]
+    # A validator in ``Annotated``, such as one that turns euros into cents, must run only once.
+    annotation: Any = get_type_hints(schema, include_extras=not _validates_itself(schema))[name]
     if get_origin(annotation) in {Required, NotRequired}:
         (annotation,) = get_args(annotation)
     config = ConfigDict(arbitrary_types_allowed=True, coerce_numbers_to_str=True)

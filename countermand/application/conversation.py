@@ -82,8 +82,9 @@ class Conversation:
         try:
             async with self._admitted():
                 # An existing session keeps the policy and the model that it began with, so refuse one with others.
-                with unreachable_means("The message was not sent"):
-                    await chat.check_unchanged(self.session)
+                if self._is_named:
+                    with unreachable_means("The message was not sent"):
+                        await chat.check_unchanged(self.session)
                 # The message may arrive even if the caller is cancelled. Shield it to learn which turn to stop.
                 sending = asyncio.create_task(_send(chat, message, idempotency_key))
                 accepted = await asyncio.shield(sending)

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from typing import TypeVar
 
 from temporalio.client import Client
@@ -13,7 +14,7 @@ from temporalio.client import Client
 from countermand.saga.client.admission import AdmissionController, QueueMetrics
 from countermand.saga.client.lock_queues import LocalLockQueues
 from countermand.saga.client.run_throttle import CpuLoadMonitor, RunThrottle
-from countermand.saga.model.default_timeouts import ADMISSION_TIMEOUT, OUTAGE_TIMEOUT
+from countermand.saga.model.default_timeouts import ADMISSION_TIMEOUT
 from countermand.saga.model.types import SagaOptions
 
 T = TypeVar("T")
@@ -40,7 +41,7 @@ class ClientEngine(ABC):
         self.lock_queues = LocalLockQueues(self.admission)
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self.options = SagaOptions()
-        self.outage_timeout = OUTAGE_TIMEOUT
+        self.outage_timeout = timedelta(seconds=30)
 
     @abstractmethod
     async def client(self) -> Client:

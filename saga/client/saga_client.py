@@ -467,9 +467,11 @@ class SagaClient:
                 await workflow.status()
                 last_answer = time.monotonic()
             except (RPCError, WorkflowQueryFailedError) as error:
-                is_throttled = isinstance(error, RPCError) and error.status is RPCStatusCode.RESOURCE_EXHAUSTED
+                if isinstance(error, RPCError) and error.status is RPCStatusCode.RESOURCE_EXHAUSTED:
+                    # Temporal is up, and only throttles us.
+                    last_answer = time.monotonic()
                 is_overdue = time.monotonic() - last_answer > self._engine.outage_timeout.total_seconds()
-                if is_overdue and not is_throttled and not request.done():
+                if is_overdue and not request.done():
                     raise
 
     async def _check_application(self, workflow: SagaWorkflowHandle) -> None:

@@ -52,7 +52,7 @@ from countermand.saga.model.exception_formatting import NOT_AVAILABLE, as_one_li
 from countermand.saga.model.policy import Money
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JsonObject, ObjectSnapshot, ProbeAnswer
+from countermand.saga.model.types import JsonObject, ObjectSnapshot, ProbeAnswer, StepContext
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, missed_heartbeat
 
 T = TypeVar("T")
@@ -95,15 +95,14 @@ async def call_forward(step: SagaStep, *, can_retry: bool, expects_takeover: boo
     timeouts = _timeouts_of(step, can_retry=can_retry, expects_takeover=expects_takeover)
     sent = step.call
     try:
-        output = await _run_forward(step, timeouts, has_rate_slot=has_rate_slot)
+        output = await _run_forward(step, sent, timeouts, has_rate_slot=has_rate_slot)
     except ActivityError as error:
-        # A run that has adopted the call does not know what the lost run has received.
-        if sent.queue is None or step.call.request != sent.request:
+        if sent.queue is None:
             raise
-        step.client.record_liveness(is_unreachable=was_not_taken(error))
+        _record_liveness(step, sent, error)
         if can_retry or not missed_heartbeat(error) or _is_abandoned(step):
             raise
-        return await _send_again_if_lost(step, error, timeouts)
+        return await _send_again_if_lost(step, sent, error, timeouts)
     step.client.record_liveness(is_unreachable=False)
     return output
 
@@ -123,37 +122,46 @@ def _timeouts_of(step: SagaStep, *, can_retry: bool, expects_takeover: bool) -> 
 
 
 def _is_abandoned(step: SagaStep) -> bool:
-    """Whether nothing waits for a call's result any more: it was stopped, or its process or its saga is ending."""
-    return step.scheduling.is_stopped or step.client.orphaned or workflow.cancellation_reason() is not None
+    """Whether nothing waits for a call's result any more: it was stopped, or its saga is ending."""
+    return step.scheduling.is_stopped or workflow.cancellation_reason() is not None
 
 
-async def _send_again_if_lost(step: SagaStep, unanswered: ActivityError, timeouts: _AttemptTimeouts) -> StepOutput:
+async def _send_again_if_lost(
+    step: SagaStep, sent: StepContext, unanswered: ActivityError, timeouts: _AttemptTimeouts
+) -> StepOutput:
     """Ask a call's process what has become of an activity that is not safe to repeat.
 
     Under load, Temporal may record that a worker has taken a task, and then fail to deliver it. The process then makes
     the call now. In an outage of Temporal, the activity's outcome may get lost. The process then reports it again.
+    Only the process to which the call was ``sent`` knows, also if another run has adopted the call since.
 
     Raises:
         ActivityError: The call's own error, if that is known. Otherwise ``unanswered``, the first activity's error.
     """
     pickup = max(_CALLER_PICKUP_TIMEOUT, grace_period(step.client_options.lease))
     try:
-        return await _run_forward(step, replace(timeouts, pickup=pickup), if_lost=True)
+        return await _run_forward(step, sent, replace(timeouts, pickup=pickup), if_lost=True)
     except ActivityError as error:
-        # A process that does not take this activity is gone, so the call's probe and undo need not wait for it.
-        step.client.record_liveness(is_unreachable=was_not_taken(error))
+        _record_liveness(step, sent, error)
         may_have_received_it = isinstance(error.cause, ApplicationError) and error.cause.type == NOT_LOST
-        if step.client.is_unreachable or may_have_received_it:
+        if was_not_taken(error) or may_have_received_it:
             raise unanswered from unanswered.cause
         raise
 
 
+def _record_liveness(step: SagaStep, sent: StepContext, error: ActivityError) -> None:
+    """A process that does not take an activity is gone, so the call's probe and undo need not wait for it."""
+    is_adopted = step.call.request != sent.request
+    if not is_adopted:
+        step.client.record_liveness(is_unreachable=was_not_taken(error))
+
+
 async def _run_forward(
-    step: SagaStep, timeouts: _AttemptTimeouts, *, if_lost: bool = False, has_rate_slot: bool = False
+    step: SagaStep, call: StepContext, timeouts: _AttemptTimeouts, *, if_lost: bool = False, has_rate_slot: bool = False
 ) -> StepOutput:
     """Run one activity of a call. With ``if_lost``, its process makes the call only if it missed the previous one."""
     given = StepInput(
-        call=step.call,
+        call=call,
         args=step.args,
         snapshot=step.forward.snapshot,
         repeated=step.forward.has_unanswered_attempt,
@@ -161,7 +169,7 @@ async def _run_forward(
         if_lost=if_lost,
         has_rate_slot=has_rate_slot,
     )
-    if step.call.queue is not None:
+    if call.queue is not None:
         step.client.count_activity()
     activity = workflow.start_activity(
         step.tool.name,
@@ -169,8 +177,8 @@ async def _run_forward(
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
-        task_queue=step.call.queue,
-        schedule_to_start_timeout=timeouts.pickup if step.call.queue else None,
+        task_queue=call.queue,
+        schedule_to_start_timeout=timeouts.pickup if call.queue else None,
         # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
         # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
         start_to_close_timeout=step.tool.timeout + timeouts.heartbeat,

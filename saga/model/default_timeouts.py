@@ -42,9 +42,6 @@ SLOW_HEARTBEAT_TIMEOUT = timedelta(seconds=30)
 ADMISSION_TIMEOUT = timedelta(minutes=10)
 """How long a run waits by default until its process lets its saga begin."""
 
-OUTAGE_TIMEOUT = timedelta(minutes=2)
-"""How long a run waits by default for a saga that does not answer."""
-
 _RECONNECTS_WITHIN = timedelta(seconds=15)
 """How long a process may take to notice that Temporal is back. The SDK pauses for up to 12 seconds between polls."""
 

@@ -37,8 +37,8 @@ from countermand.saga.revocation.job import (
     RevocationJobStatus,
     page_id,
 )
-from countermand.saga.revocation.late_records import wait_for_records
 from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
+from countermand.saga.revocation.recent_sagas import newest_unfinished, wait_for_records
 from countermand.saga.revocation.selection import (
     SelectedSaga,
     Selection,
@@ -221,12 +221,18 @@ async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
 async def start_preview(client: Client, selection: Selection, *, actor: str, scope: Scope) -> str:
     """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
     selection = await resolved(client, selection.within(scope), scope)
-    await wait_for_records(client, selection)
+    why_empty = f"no committed saga is left to revoke ({selection})"
+    if not selection.last:
+        await wait_for_records(client, selection)
+    elif unfinished := await newest_unfinished(client, selection):
+        selection = selection.model_copy(update={"since": unfinished.started})
+        why_empty = f"the last order, {unfinished.id}, is still under way or needs attention, so nothing was undone"
+
     cursor = SelectionCursor()
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
     if not newest.sagas:
-        raise NotRevocable(f"no committed saga is left to revoke ({selection})")
+        raise NotRevocable(why_empty)
 
     owner = scope.user if isinstance(scope, Principal) else None
     status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)

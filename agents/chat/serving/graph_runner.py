@@ -34,7 +34,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from typing_extensions import override
 
 from countermand.agents.chat.attachments import AttachmentReader, user_message
-from countermand.agents.chat.runtime_context import context_for, converted
+from countermand.agents.chat.runtime_context import context_for, with_line_values
 from countermand.agents.chat.serving.checkpointer import (
     TAKEOVER_DELAY,
     TURN,
@@ -453,9 +453,8 @@ class _ServedGraphRun:
         graph: Any = self._graph
         turn = self._turn
         schema = self._graph.context_schema
-        context = context_for(schema, turn.principal, turn.model, confirmed=turn.confirmed)
-        if context is not None:
-            context = {**converted(schema, turn.context_values), **context}
+        filled = context_for(schema, turn.principal, turn.model, confirmed=turn.confirmed)
+        context = with_line_values(schema, filled, turn.context_values)
         stream_modes = ["values", "updates"]
         if self._turn.session:
             # Only a conversation has a user who reads the tokens as they arrive.

@@ -80,7 +80,6 @@ class AttemptDispatcher:
         self._sent = time.monotonic()
         # The saga numbers the activities of one call from 0, as ``StepInput.sending``. This is the newest one accepted.
         self._newest_sending = -1
-        self._finished: dict[int, asyncio.Task[object]] = {}
         self.backup_result: LateResult | None = None
 
     @property
@@ -115,14 +114,6 @@ class AttemptDispatcher:
             return False
         self._newest_sending = step.sending
         return True
-
-    def keep_outcome(self, step: StepInput, finished: asyncio.Task[object]) -> None:
-        """Keep the result or the error of an activity that was not cancelled, in case Temporal does not receive it."""
-        self._finished[step.sending] = finished
-
-    def lost_outcome(self, step: StepInput) -> asyncio.Task[object] | None:
-        """The outcome that an activity with ``if_lost`` asks for; None unless the previous activity has finished."""
-        return self._finished.get(step.sending - 1) if step.if_lost else None
 
     def close(self) -> None:
         """Refuse every attempt that the caller has not begun."""
@@ -164,12 +155,16 @@ class ToolActivities:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.listed: UndoContextKeys = ()
         self.pipeline = AttemptPipeline()
+        # By saga, and then by request and ``StepInput.sending``: the activities that have finished without a cancel.
+        # Their outcomes outlast their callers, because an outage of Temporal also ends a served run.
+        self._finished: dict[str, dict[tuple[str | None, int], asyncio.Task[object]]] = {}
 
     def add_call(self, saga_id: str, request_id: str, dispatcher: AttemptDispatcher) -> None:
         """Route a request's activities to its dispatcher, and keep what the call's undo needs from this process."""
         self.dispatchers[request_id] = dispatcher
         self.used.setdefault(saga_id, {})[dispatcher.tool.name] = dispatcher.tool
         self.contexts.setdefault(saga_id, {})[request_id] = dispatcher.context
+        self._finished.setdefault(saga_id, {})
 
     def remove_call(self, request_id: str) -> None:
         """Stop routing a request's activities. What its undo needs stays until ``drop_saga``."""
@@ -179,6 +174,7 @@ class ToolActivities:
         """Drop the tools and contexts that were kept for a saga's undos."""
         self.used.pop(saga_id, None)
         self.contexts.pop(saga_id, None)
+        self._finished.pop(saga_id, None)
 
     def find(self, name: str) -> ToolSpec | None:
         """Find a tool by the name in a step, for the saga whose workflow or activity is running, if there is one."""
@@ -196,11 +192,12 @@ class ToolActivities:
         if not _is_call():
             return await self.recorded(given)
         step = _step_in(given)
-        dispatcher = self._dispatcher_of(step)
-        if lost := dispatcher.lost_outcome(step):
-            return lost.result()
-        if not dispatcher.receive(step):
-            raise _may_have_been_made()
+        finished = self._finished.get(step.call.saga_id, {})
+        previous = finished.get((step.call.request, step.sending - 1))
+        if step.if_lost and previous is not None:
+            # The call was made, and Temporal has not received its result or its error.
+            return previous.result()
+        dispatcher = self._accept(step)
         self.enter_application()
 
         run_step = activities_of([dispatcher.tool], self.pipeline)[dispatcher.tool.name]
@@ -214,17 +211,20 @@ class ToolActivities:
             if not (is_cancelled_by_saga and dispatcher.is_running):
                 call.cancel()
             return await call
-        dispatcher.keep_outcome(step, call)
+        finished[step.call.request, step.sending] = call
         return call.result()
 
-    def _dispatcher_of(self, step: StepInput) -> AttemptDispatcher:
-        """Return the running activity's dispatcher, or fail the activity if its caller has left."""
-        if dispatcher := self.dispatchers.get(step.call.request or ""):
-            return dispatcher
-        if step.if_lost:
-            # Only the dispatcher knew whether the previous activity has arrived.
-            raise _may_have_been_made()
-        raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
+    def _accept(self, step: StepInput) -> AttemptDispatcher:
+        """Return the running activity's dispatcher, or fail the activity if it must not make the call."""
+        dispatcher = self.dispatchers.get(step.call.request or "")
+        # An activity with ``if_lost`` may make the call only if the previous one never arrived
+        # (``AttemptDispatcher.receive``). Without the dispatcher we can't know that, so such an activity gets the
+        # second error below.
+        if dispatcher is None and not step.if_lost:
+            raise ApplicationError(CALLER_LEFT, NOT_CALLED, type=REFUSED, non_retryable=True)
+        if dispatcher is None or not dispatcher.receive(step):
+            raise ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
+        return dispatcher
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
@@ -320,10 +320,6 @@ class _ResultBackupInbound(ActivityInboundInterceptor):
         if tool.undo and not can_be_found_again:
             dispatcher.backup_result = LateResult(tool=tool.name, call=call, result=output.result)
         return output
-
-
-def _may_have_been_made() -> ApplicationError:
-    return ApplicationError("another activity may have made the call", type=NOT_LOST, non_retryable=True)
 
 
 def _is_call() -> bool:

@@ -72,14 +72,16 @@ async def test_an_outage_that_outlasts_its_caller(temporal_local: Client, tmp_pa
             runs.create_task(_book_through_outage(temporal_local, settings, moment))
 
 
-async def _finish_despite_outage(settings: Settings, moment: str, seconds: int) -> None:
+async def _finish_despite_outage(settings: Settings, moment: str, seconds: int, *, is_served: bool) -> None:
     desk = Desk()
+    moments = {moment}
     loop = asyncio.get_running_loop()
 
     def reach(now: str) -> None:
-        if now == moment:
-            proxy.cut()
-            loop.call_later(seconds, proxy.heal)
+        if now in moments:
+            moments.clear()
+            loop.call_soon_threadsafe(proxy.cut)
+            loop.call_soon_threadsafe(loop.call_later, seconds, proxy.heal)
 
     @compensable(undo=desk.cancel)
     async def book(what: str) -> dict[str, int]:
@@ -96,18 +98,25 @@ async def _finish_despite_outage(settings: Settings, moment: str, seconds: int) 
     async with tcp_proxy(int(settings.temporal_host.rpartition(":")[2])) as proxy:
         settings = settings.model_copy(update={"temporal_host": f"127.0.0.1:{proxy.port}"})
         async with Countermand(name=f"outage-{proxy.port}", settings=settings) as sagas:
-            await sagas.wrap(chain(order)).ainvoke(GO)
+            if is_served:
+                turn = await sagas.chat(await asyncio.to_thread(sagas.serve, chain(order), name="desk")).asay("go")
+                assert turn.ending == "committed", (moment, seconds, turn.text)
+            else:
+                await sagas.wrap(chain(order)).ainvoke(GO)
 
     assert (desk.made, desk.cancelled) == (["seat", "room"], []), (moment, seconds)
 
 
-async def test_a_run_keeps_its_saga_through_an_outage_at_any_moment(temporal_local: Client, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_served", [False, True])
+async def test_a_run_keeps_its_saga_through_an_outage_at_any_moment(
+    temporal_local: Client, tmp_path: Path, is_served: bool
+) -> None:
     """With the default lease of 30 seconds, and a tool that has neither a key nor a probe."""
     settings = settings_for(temporal_local, tmp_path)
     moments = ("first call", "between calls", "booking a room", "commit")
     async with asyncio.TaskGroup() as runs:
         for moment, seconds in product(moments, (15, 30, 50)):
-            runs.create_task(_finish_despite_outage(settings, moment, seconds))
+            runs.create_task(_finish_despite_outage(settings, moment, seconds, is_served=is_served))
 
 
 async def test_a_chat_that_gives_up_names_the_turn_that_goes_on(temporal_local: Client, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.service import RPCError
 from temporalio.worker import Worker
 
-from countermand import SagaReport, SagaState, Selection
+from countermand import SagaReport, SagaState, Selection, TenantScope
 from countermand.operations import NotRevocable
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -78,9 +78,9 @@ async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: Wo
         async with build_worker(env.client, task_queue=queue, deployment=deployment_of(queue, "7")):
             await activate(env.client, queue, "7")
             saga = await dataclasses.replace(env, task_queue=queue).run_plan(*ORDER_PLAN[:2])
-            preview = await preview_revoke(env.client, Selection(build="7"), actor="operator:ada")
+            preview = await preview_revoke(env.client, Selection(build="7"), actor="operator:ada", scope=TenantScope())
             with pytest.raises(NotRevocable):
-                await preview_revoke(env.client, Selection(build="8"), actor="operator:ada")
+                await preview_revoke(env.client, Selection(build="8"), actor="operator:ada", scope=TenantScope())
 
     assert [chosen.id for chosen in preview.sagas] == [saga.id]
 

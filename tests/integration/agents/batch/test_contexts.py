@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import pytest
 from langchain_core.runnables import RunnableConfig
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.runtime import Runtime
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 from countermand import Countermand, CountermandError
 from countermand.tools import JsonObject
@@ -77,6 +77,16 @@ def test_no_line_starts_if_one_does_not_fit(
         sagas.run_batch([*LINES, LINES[0] | last], graph=served, context=templates, configurable={"id": "{account}"})
 
     assert desk.made == []
+
+
+def test_a_models_validators_run_once_and_its_aliases_lose_no_value(sagas: Countermand, desk: Desk) -> None:
+    class Context(BaseModel):
+        account: Annotated[str, AfterValidator(lambda number: f"account-{number}")]
+        may_book: bool = Field(default=True, alias="mayBook")
+
+    sagas.run_batch(LINES, graph=sagas.serve(clerk(desk, Context), name="contexts"), context=TEMPLATES)
+
+    assert desk.booked == ["account-7"]
 
 
 def test_false_stays_false_in_the_config(sagas: Countermand, desk: Desk) -> None:

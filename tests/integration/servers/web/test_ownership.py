@@ -22,7 +22,7 @@ from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 from pydantic import JsonValue
 
-from countermand import AccessDenied, Countermand, Principal, Selection, TenantScope, operations
+from countermand import AccessDenied, Countermand, CountermandError, Principal, Selection, TenantScope, operations
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings
@@ -435,3 +435,9 @@ async def test_of_several_first_messages_at_once_only_one_users_is_accepted(agen
     outcomes = await asyncio.gather(*(chat(principal=each).asay("hi") for each in senders), return_exceptions=True)
 
     assert sum(isinstance(outcome, AccessDenied) for outcome in outcomes) == len(senders) - 1
+
+
+async def test_a_conversation_cannot_take_the_name_of_a_run_or_a_batch(agency: Agency) -> None:
+    for order in (await run(agency), await line(agency)):
+        with pytest.raises(CountermandError, match="is taken: choose another"):
+            await say(agency, order, Caller.OTHER_TENANT)
