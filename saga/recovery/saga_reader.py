@@ -28,7 +28,7 @@ from countermand.saga.history.restore_markers import AFTER_BACKUP, was_held
 from countermand.saga.history.runs import ClosedSaga, all_steps, describe_workflow, predates_saga, read_closed, why_gone
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_STATE, quoted
-from countermand.saga.model.errors import AuditError, CountermandError
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import (
     ApprovalRequest,
@@ -120,14 +120,9 @@ class RecordedSaga(FrozenModel):
     steps: tuple[RecordedStep, ...]
 
 
-async def list_sagas(
-    client: Client, *, state: SagaState | None = None, prefix: str = "", limit: int
-) -> list[SagaSummary]:
-    """The newest sagas, optionally of one state, or whose id begins with a prefix."""
+async def list_sagas(client: Client, *, state: SagaState | None = None, limit: int) -> list[SagaSummary]:
+    """The newest sagas, optionally of one state."""
     query = f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"
-    if prefix:
-        has_prefix = " OR ".join(f"WorkflowId STARTS_WITH {quoted(start)}" for start in workflow_ids_of(prefix))
-        query += f" AND ({has_prefix})"
 
     # A listed workflow may not be its saga's newest, so each batch of sagas takes a second query for all workflows.
     summaries: dict[str, SagaSummary] = {}
@@ -205,29 +200,29 @@ async def read_saga(client: Client, saga_id: str, *, queries: bool = True) -> Sa
         return await _from_record(client, saga_id)
     state = _state_of(executions[-1])
     report = await _query_report(client, executions[-1].id) if queries else None
-
-    # Without a worker to answer the query, the record still has the cause and the residuals.
-    report_or_record = report or await _record_in_state(client, saga_id, state)
-    # A report made from the record also says whether the saga was cancelled. An open saga has no record yet.
+    # Without a worker to answer the query, the record still has the cause and the residuals. An open saga has none yet.
     if report is None and state is not None and state is not SagaState.OPEN:
         report = await _recorded_report(client, saga_id, state)
 
     steps = await all_steps(client, saga_id)
-    if report:
-        steps = _corrected_by(report, steps)
+    running = any(run.id == saga_id and run.status is WorkflowExecutionStatus.RUNNING for run in executions)
+    if report is None:
+        return SagaDetail(
+            id=saga_id, state=state, running=running, cause=None, cancelled=False, residuals=(), steps=tuple(steps)
+        )
     return SagaDetail(
         id=saga_id,
-        state=report.state if report else state,
-        running=any(run.id == saga_id and run.status is WorkflowExecutionStatus.RUNNING for run in executions),
-        cause=report_or_record.cause if report_or_record else None,
-        cancelled=report.cancelled if report else False,
-        residuals=report_or_record.residuals if report_or_record else (),
-        replacements=report_or_record.replacements if report_or_record else (),
-        pending=report.pending if report else (),
-        approvals=report.approvals if report else (),
-        lock_waits=report.lock_waits if report else (),
-        steps=tuple(steps),
-        repeated=tuple(step for step in report.steps if step.repeated) if report else (),
+        state=report.state,
+        running=running,
+        cause=report.cause,
+        cancelled=report.cancelled,
+        residuals=report.residuals,
+        replacements=report.replacements,
+        pending=report.pending,
+        approvals=report.approvals,
+        lock_waits=report.lock_waits,
+        steps=tuple(_corrected_by(report, steps)),
+        repeated=tuple(step for step in report.steps if step.repeated),
     )
 
 
@@ -237,15 +232,6 @@ async def _query_report(client: Client, workflow_id: str) -> SagaReport | None:
         held = await read_residuals(client, workflow_id)
         return held.saga if held else None
     return await read_report(client, workflow_id)
-
-
-async def _record_in_state(client: Client, saga_id: str, state: SagaState | None) -> ClosedSaga | None:
-    """Return a saga's record, if it can be read and is up to date with the ``state`` that Temporal shows."""
-    try:
-        closed = await read_closed(client, saga_id)
-    except AuditError:
-        return None
-    return closed if closed and closed.state == state else None
 
 
 def _corrected_by(report: SagaReport, steps: Iterable[RecordedStep]) -> list[RecordedStep]:

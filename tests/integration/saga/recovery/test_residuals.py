@@ -44,7 +44,7 @@ def decision(choice: ResidualAction, reason: str = "") -> ResidualDecision:
 
 async def is_listed(env: DemoEnv, saga_id: str, state: SagaState) -> bool:
     """Whether the list of sagas in a state has this one."""
-    return saga_id in {line.id for line in await list_sagas(env.client, state=state, prefix=saga_id, limit=10)}
+    return saga_id in {line.id for line in await list_sagas(env.client, state=state, limit=500)}
 
 
 async def test_only_the_card_hold_is_released_behind_a_refused_undo(saga_env: DemoEnv) -> None:
