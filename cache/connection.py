@@ -252,9 +252,9 @@ def _describe(error: Exception) -> str:
 
 
 class RedisRateLimiter:
-    """A rate limiter that spaces calls evenly, at ``per_second`` for each lane (an independent, named limit).
+    """A rate limiter that spaces calls evenly, at ``per_second``.
 
-    All processes share the limit through Redis. Without Redis, each process applies the limit separately.
+    Limiters of one name share the limit through Redis. Without Redis, each process applies the limit separately.
     """
 
     def __init__(self, redis: RedisConnection, name: str, per_second: float) -> None:
@@ -263,20 +263,20 @@ class RedisRateLimiter:
         self._interval = 1 / per_second
         # The connection works only on the loop that opened it.
         self._loop = asyncio.get_running_loop()
-        # For each lane, the time of this process's next free slot.
-        self._free_at: dict[str, float] = {}
+        # The time of this process's next free slot.
+        self._free_at = 0.0
 
-    async def reserve(self, lane: str) -> timedelta:
-        """Reserve the lane's next free slot, and return the time until it. It may be called on any event loop."""
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._reserve(lane), self._loop))
+    async def reserve(self) -> timedelta:
+        """Reserve the next free slot, and return the time until it. It may be called on any event loop."""
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._reserve(), self._loop))
 
-    async def _reserve(self, lane: str) -> timedelta:
+    async def _reserve(self) -> timedelta:
         # The slot in this process is reserved first, so that the limit also holds if Redis fails.
-        slot = max(time.monotonic(), self._free_at.get(lane, 0))
-        self._free_at[lane] = slot + self._interval
+        slot = max(time.monotonic(), self._free_at)
+        self._free_at = slot + self._interval
 
         with suppress(RedisUnavailable):
-            key = f"cm:rate:{self._name}:{lane}"
+            key = f"cm:rate:{self._name}"
             interval_micros = max(1, round(self._interval * 1e6))
             wait_micros = cast("int", await self._redis.script(_RESERVE, key, [interval_micros]))
             slot = max(slot, time.monotonic() + wait_micros / 1e6)

@@ -5,7 +5,6 @@ import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import cast
 
 from temporalio.client import Client
@@ -131,7 +130,7 @@ def _add_activities(plugin: CountermandPlugin, activities: ToolActivities) -> No
 
 def _provider_rate_limits(redis: RedisConnection, settings: Settings) -> dict[str, ReserveSlot]:
     return {
-        provider: partial(RedisRateLimiter(redis, f"{settings.task_queue}:providers", per_second).reserve, provider)
+        provider: RedisRateLimiter(redis, f"{settings.task_queue}:providers:{provider}", per_second).reserve
         for provider, per_second in rates_in(settings.provider_rates).items()
     }
 

@@ -5,8 +5,8 @@ from countermand.cache.connection import RedisConnection, RedisRateLimiter
 
 
 async def test_processes_share_a_rate(connection: RedisConnection) -> None:
-    processes, began = [RedisRateLimiter(connection, "providers", 20) for _ in range(5)], time.monotonic()
+    processes, began = [RedisRateLimiter(connection, "stripe", 20) for _ in range(5)], time.monotonic()
 
-    delays = await asyncio.gather(*(rate.reserve("stripe") for rate in processes))
+    delays = await asyncio.gather(*(rate.reserve() for rate in processes))
 
     assert 0.19 <= time.monotonic() - began + max(delays).total_seconds() < 5
