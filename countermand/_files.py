@@ -26,7 +26,7 @@ def make_private_folder(folder: Path) -> None:
 
 
 def dotted(location: Location) -> str:
-    """A field's path as ``agents.0.name``."""
+    """A field's path as ``steps.0.tool``."""
     return ".".join(map(str, location))
 
 

@@ -61,7 +61,7 @@ def with_options(
 
 
 def _check_fits_effect(tool: ToolSpec, options: ToolOptions) -> None:
-    """Reject an unknown option, and an undo or an outbox that does not fit the tool's kind of effect."""
+    """Reject an unknown option, a missing undo, and an outbox that does not fit the tool's kind of effect."""
     name = f"tool {tool.name!r}"
     if unknown := options.keys() - ToolOptions.__optional_keys__:
         raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see ToolOptions and EffectOptions")
@@ -69,8 +69,6 @@ def _check_fits_effect(tool: ToolSpec, options: ToolOptions) -> None:
         raise ToolDeclarationError(
             f"{name} is compensable but has no compensation: pass undo=, or declare it as a read"
         )
-    if tool.effect is not EffectKind.COMPENSABLE and tool.undo is not None:
-        raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
     if options.get("outbox") and tool.effect is not EffectKind.IRREVERSIBLE:
         raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
 

@@ -16,7 +16,7 @@ after a timeout, the call may have taken effect.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -99,6 +99,7 @@ from countermand.saga.model.types import (
     EffectKind,
     JsonObject,
     ObjectSnapshot,
+    Principal,
     ProbeAnswer,
     ProbeResult,
     StepContext,
@@ -151,9 +152,9 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = 
         if tool.tracking and tool.tracking.before:
             made[read_name(tool)] = _read(tool, tool.tracking.before, pipeline)
         if tool.price:
-            made[price_name(tool)] = _price(tool, pipeline)
+            made[price_name(tool)] = _price(tool, tool.price, pipeline)
         if tool.owns:
-            made[owns_name(tool)] = _owns(tool, pipeline)
+            made[owns_name(tool)] = _owns(tool, tool.owns, pipeline)
     return made
 
 
@@ -528,27 +529,27 @@ async def _committed_step(given: PreviewInput) -> RecordedStep:
     return step
 
 
-def _price(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
+def _price(tool: ToolSpec, price_of: Callable[[BaseModel], Awaitable[Money]], pipeline: AttemptPipeline) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
-        if tool.price is None:
-            raise ApplicationError(f"tool {tool.name} has no price", non_retryable=True)
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
-            return await tool.price(load(tool.args, step.args))
+            return await price_of(load(tool.args, step.args))
 
     return price
 
 
-def _owns(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
+def _owns(
+    tool: ToolSpec, owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]], pipeline: AttemptPipeline
+) -> Activity:
     """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
 
     @activity.defn(name=owns_name(tool))
     async def first_foreign(ids: OwnershipCheckInput) -> str:
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
             for claimed in ids.claimed:
-                if tool.owns is None or not await tool.owns(ids.principal, claimed, ids.returned):
+                if not await owns(ids.principal, claimed, ids.returned):
                     return claimed
         return ""
 

@@ -283,9 +283,6 @@ class SagaExecutor:
             elif step.is_waiting:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
-        if self.state in LASTING:
-            # The saga was closed before, with its effects in place.
-            return self.report()
 
         if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)):
             # ``check_open`` raises this.

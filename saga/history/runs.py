@@ -78,8 +78,8 @@ async def all_steps(client: Client, saga_id: str, execution: str | None = None) 
 
 
 def _of_execution(steps: list[RecordedStep], execution: str) -> list[RecordedStep]:
-    """The steps of one use of a saga's id. A step that names no execution counts for any."""
-    return [step for step in steps if step.call.execution in {execution, ""}]
+    """The steps of one use of a saga's id."""
+    return [step for step in steps if step.call.execution == execution]
 
 
 async def read_execution(client: Client, workflow_id: str, run_id: str | None = None) -> str | None:

@@ -44,7 +44,7 @@ BATCH = "batch/"
 BATCH_TYPE = "BatchWorkflow"
 
 LIMITS = "limits/"
-"""``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
+"""``limits/<tenant>/<UTC day>`` counts a tenant's purchases of a day."""
 
 REQUEST = "request/"
 """``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""

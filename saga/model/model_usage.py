@@ -4,7 +4,7 @@ from decimal import Decimal
 from typing import Annotated, Self
 
 from pydantic import Field
-from temporalio import activity, workflow
+from temporalio import workflow
 
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.types import FrozenModel
@@ -74,10 +74,9 @@ class ModelUsage(FrozenModel):
 
 
 def measure_usage(model: str, usage: ModelUsage) -> None:
-    """Add a model call to the metrics of the current activity or workflow."""
-    meter = workflow.metric_meter() if workflow.in_workflow() else activity.metric_meter()
+    """Add a model call to the metrics of the current workflow."""
     name_without_options = model.partition("?")[0]
-    meter = meter.with_additional_attributes({"model": name_without_options})
+    meter = workflow.metric_meter().with_additional_attributes({"model": name_without_options})
     tokens = meter.create_counter("countermand_model_tokens", "Tokens of model calls, by model and direction.")
     tokens.add(usage.input_tokens, {"direction": "input"})
     tokens.add(usage.output_tokens, {"direction": "output"})

@@ -158,6 +158,6 @@ class ValidatedCompletion(FrozenModel):
 def step_of(completion: StepCompletion) -> ParsedKey:
     """The step that a completion is about. Raises ``ValueError`` if its key names none."""
     key = parse_key(completion.key)
-    if key is None or not key.execution:
+    if key is None:
         raise ValueError(f"{completion.key!r} is not the whole key of a step: 'countermand saga show' lists it")
     return key

@@ -45,7 +45,7 @@ class SnapshotReaders:
 
 @dataclass(frozen=True, kw_only=True)
 class ToolSpec(Generic[ArgsT, ResultT]):
-    """The specification of a tool, in whichever form it was written: the ``declaration`` of a declared tool.
+    """The specification of a tool: the ``declaration`` of a declared tool.
 
     The attributes not listed here are its options: see ``compensable``, ``Cost`` and ``ToolOptions``.
 

@@ -61,9 +61,6 @@ from countermand.saga.policy.limits import (
 from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids
 from countermand.saga.policy.taint import SourcedText, passages_of
 
-_MAX_NAME = 80
-"""How much of a tool's name is kept. A model may make up a name of any length."""
-
 
 class ApprovalRequired(ToolRefused):
     """A graph's call needs an approval, so the graph is interrupted, and sends the call again with the answer.
@@ -78,7 +75,7 @@ class PolicyGuard:
     Args:
         saga: Runs the steps.
         policy: The rules.
-        tools: The tools that can be called by name. Ids of the kinds that they return must be owned.
+        tools: The worker's tools. Ids of the kinds that they return must be owned.
         earlier: What the session's earlier sagas did.
 
     Attributes:
@@ -128,15 +125,15 @@ class PolicyGuard:
             message = f"the policy has a rule for the unknown tool {min(unknown)!r}: correct its name"
             raise SagaFailed(RollbackCause(kind=CauseKind.INVALID, message=message))
 
-    async def prepare(self, tool: ToolSpec | str, args: BaseModel | JsonObject, caller: CallOrigin) -> ValidatedCall:
+    async def prepare(self, tool: ToolSpec, args: BaseModel | JsonObject, caller: CallOrigin) -> ValidatedCall:
         """Check a call's tool, arguments and ownership, and get its price if needed. Raises ``PolicyRefused``."""
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
-        with self.recording_refusal(tool, given, caller):
-            allowed = self._allowed_tool(tool)
+        with self._recording_refusal(tool, given, caller):
+            self._check_allowed(tool)
             # An instance of the tool's own model was validated when it was built. Anything else is parsed now.
-            if isinstance(args, dict) or not isinstance(args, allowed.args):
-                args = parse_arguments(allowed.args, given)
-            call = ValidatedCall(allowed, stored_arguments(args), caller)
+            if isinstance(args, dict) or not isinstance(args, tool.args):
+                args = parse_arguments(tool.args, given)
+            call = ValidatedCall(tool, stored_arguments(args), caller)
 
             if self.policy.check_ownership:
                 self._check_ids_were_returned(call)
@@ -157,7 +154,7 @@ class PolicyGuard:
         """Return the rule by which a prepared call needs an approval, if any. Raises ``PolicyRefused``."""
         if call.repeated:
             return None
-        with self.recording_refusal(call.tool, call.args, call.caller):
+        with self._recording_refusal(call.tool, call.args, call.caller):
             self._check_paid(call)
             self.spending.check(call)
             # A call in the outbox is made only at the commit, which has the same check.
@@ -304,7 +301,7 @@ class PolicyGuard:
             return await self.saga.finish(step)
         finally:
             # Also without a result: the text of a refusal comes from the provider, too.
-            self.remember(admitted.call, step.forward.result)
+            self._remember(admitted.call, step.forward.result)
 
     async def _wait_for_payments(self, admitted: AdmittedCall) -> None:
         """Wait for the outcome of the earlier steps that pay for a call. A parallel payment may still be refused."""
@@ -346,7 +343,7 @@ class PolicyGuard:
         """Whether ``all_or_none`` allows the calls so far to become final."""
         return not missing_calls(self.policy, self._tools_in_effect())
 
-    def remember(self, call: ValidatedCall, result: JsonValue) -> None:
+    def _remember(self, call: ValidatedCall, result: JsonValue) -> None:
         """Record that the session read a result. Later calls may use the result's ids; its text may taint them."""
         tool = call.tool
         passages: list[SourcedText] = []
@@ -358,29 +355,25 @@ class PolicyGuard:
         self.seen = self.seen.merged(learned)
 
     @contextmanager
-    def recording_refusal(
-        self, tool: ToolSpec | str, args: JsonValue, caller: CallOrigin, step_no: int | None = None
+    def _recording_refusal(
+        self, tool: ToolSpec, args: JsonValue, caller: CallOrigin, step_no: int | None = None
     ) -> Generator[None]:
         """Record a ``PolicyRefused`` that the body raises as the verdict on a call, and raise it again."""
         try:
             yield
         except PolicyRefused as refusal:
-            name = tool if isinstance(tool, str) else tool.name
-            verdict = self._add_verdict(name, args, caller, "refused", refusal.rule, reason=str(refusal))
-            # A name that a model made up may contain personal data.
-            is_made_up = isinstance(tool, str) and name not in self._tools
-            logged_name = "" if is_made_up else name
+            verdict = self._add_verdict(tool.name, args, caller, "refused", refusal.rule, reason=str(refusal))
             self.saga.journal.record_verdict(
-                logged_name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
+                tool.name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
             )
             raise
 
     @contextmanager
     def _refusing_step(self, admitted: AdmittedCall) -> Generator[None]:
-        """Like ``recording_refusal``, for a call that is a step already. The step is marked as refused, too."""
+        """Like ``_recording_refusal``, for a call that is a step already. The step is marked as refused, too."""
         call = admitted.call
         try:
-            with self.recording_refusal(call.tool, call.args, call.caller, admitted.step.no):
+            with self._recording_refusal(call.tool, call.args, call.caller, admitted.step.no):
                 yield
         except PolicyRefused as refusal:
             admitted.refuse(str(refusal))
@@ -390,21 +383,16 @@ class PolicyGuard:
         self, tool: str, args: JsonValue, caller: CallOrigin, ruling: Ruling, rule: str, *, reason: str = ""
     ) -> PolicyVerdict:
         verdict = PolicyVerdict(
-            agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=ruling, rule=rule, reason=reason
+            agent=caller.agent, tool=tool, args=digest(args), verdict=ruling, rule=rule, reason=reason
         )
         self.verdicts.append(verdict)
         return verdict
 
-    def _allowed_tool(self, tool: ToolSpec | str) -> ToolSpec:
-        """Return the tool of a call, if the rule ``allowlist`` allows it. Raises ``PolicyRefused``."""
-        name = tool if isinstance(tool, str) else tool.name
-        known = self._tools.get(tool) if isinstance(tool, str) else tool
-        if known is None:
-            raise PolicyRefused("allowlist", f"unknown tool {name[:_MAX_NAME]!r}")
-        if self.policy.tools is not None and name not in self.policy.tools:
-            raise PolicyRefused("allowlist", f"{name} is not among the tools that the policy allows")
-        self.saga.check_served(known)
-        return known
+    def _check_allowed(self, tool: ToolSpec) -> None:
+        """Raise ``PolicyRefused`` unless the policy allows a tool, and ``SagaFailed`` unless the worker serves it."""
+        if self.policy.tools is not None and tool.name not in self.policy.tools:
+            raise PolicyRefused("allowlist", f"{tool.name} is not among the tools that the policy allows")
+        self.saga.check_served(tool)
 
     def _check_ids_were_returned(self, call: ValidatedCall) -> None:
         """Raise ``PolicyRefused`` if a call uses an id that no tool has returned in this session."""

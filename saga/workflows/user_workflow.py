@@ -158,10 +158,6 @@ async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
     except (ToolRefused, ToolUnavailable) as error:
         await _roll_back(saga, _cause_of_failed_call(saga, error), error)
     except (Exception, workflow.ContinueAsNewError) as error:  # noqa: BLE001 - rolled back, logged and raised again
-        if (failed := _saga_failure(error)) is not None:
-            await _roll_back(saga, failed.cause, error)
-            # That has raised, unless the saga had already committed.
-            return
         # If this error passed, Temporal would retry the workflow task forever. And a workflow with an open saga can't
         # continue as new.
         workflow_logger.exception("saga %s is rolled back because of a bug", saga.id)
@@ -182,15 +178,6 @@ def _cause_of_unexpected(saga: SagaExecutor, error: BaseException) -> RollbackCa
     if is_cancelled_exception(error) and (cancelled := saga.cancel_cause()) is not None:
         return cancelled
     return RollbackCause(kind=CauseKind.BUG, message=f"{type(error).__name__}: {as_one_line(error)}")
-
-
-def _saga_failure(error: BaseException) -> SagaFailed | None:
-    """Return the ``SagaFailed`` among an error's causes, if any: an agent's library may have wrapped it."""
-    while error.__cause__ is not None:
-        error = error.__cause__
-        if isinstance(error, SagaFailed):
-            return error
-    return None
 
 
 async def _roll_back(saga: SagaExecutor, cause: RollbackCause, error: BaseException) -> None:

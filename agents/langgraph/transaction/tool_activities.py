@@ -228,7 +228,7 @@ class ToolActivities:
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
-        """Run an undo, a probe, a price, or a queued or scripted call, from the task queue that all processes share."""
+        """Run an undo, a probe, a price, or a call outside a graph, from the task queue that all processes share."""
         name = activity.info().activity_type
         workflow_id = activity.info().workflow_id or ""
         # An activity's type is its tool's name, perhaps with a suffix such as ``.undo``.
