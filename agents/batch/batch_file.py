@@ -9,8 +9,8 @@ never guesses. An error in one line yields an ``InvalidBatchLine``, and parsing 
 
 A problem that makes the other lines unclear too, such as a stray quote, raises ``BatchInvalid``.
 
-A line gives its request in one of three ways: as ``text``; in the fields that the demo defines in its
-``BatchRecord``; or in any fields, from which the user's prompt (``Refund order {order_id}``) makes the text.
+A line gives its request as ``text``, or in any fields, from which the user's prompt (``Refund order {order_id}``)
+makes the text.
 """
 
 import codecs
@@ -25,7 +25,7 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Annotated, BinaryIO, NoReturn, Self, cast
 
-from pydantic import Field, JsonValue, StringConstraints, ValidationError, create_model
+from pydantic import Field, JsonValue, StringConstraints, ValidationError
 from pydantic_core import ErrorDetails
 
 from countermand.agents.batch.lines import BatchLine
@@ -35,11 +35,9 @@ from countermand.agents.chat.session_state import MAX_TEXT
 from countermand.agents.models.allowed_files import uses_file
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name
-from countermand.saga.model.demo import BatchRecord, demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, Principal
 
 Record = dict[str, object]
@@ -191,30 +189,16 @@ def _check_context(line: BatchLine, schema: type | None, principal: Principal) -
 
 
 class _LineFields(FrozenModel):
-    """The fields that every line may have besides its request."""
+    """The fields that a line may have if there is no prompt."""
 
     id: str | None = Field(default=None, pattern=ID_PATTERN)
+    text: Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=MAX_TEXT)]
     model: str | None = None
     max_attempts: int | None = Field(default=None, ge=1, le=100)
 
 
-class _TextLine(_LineFields):
-    """A line that gives its request as free text."""
-
-    text: Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=MAX_TEXT)]
-
-    def as_text(self) -> str:
-        return self.text
-
-
-class _RecordLine(_LineFields, BatchRecord):
-    """A line that gives its request in the fields of the demo's record."""
-
-
-def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
-    """Create the model of a line that has the fields of the demo's record, and those that every line may have."""
-    # pydantic types the result as its last base.
-    return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
+_FIELDS = tuple(_LineFields.model_fields)
+_USE_KNOWN_FIELDS = f"use {', '.join(_FIELDS)}, or 'countermand batch run --prompt'"
 
 
 class LineTemplates(FrozenModel):
@@ -258,7 +242,6 @@ _NO_TEMPLATES = LineTemplates()
 
 def read_batch(
     source: BinaryIO,
-    toolset: Toolset,
     *,
     name: str,
     encoding: str = "utf-8",
@@ -269,7 +252,6 @@ def read_batch(
 
     Args:
         source: The file.
-        toolset: The application's tools. With the demo's, a line may have the fields of its record.
         name: The file's name.
         encoding: Its encoding, unless it begins with a byte order mark.
         prompt: A template for each request, as in ``Refund order {order_id}``. Only the ``id`` field stays special.
@@ -287,7 +269,7 @@ def read_batch(
         _check_braces(template, f"the template {template!r}", name)
     text = _decode(raw, encoding, name)
 
-    parser = _BatchFileParser(toolset, prompt, templates, name)
+    parser = _BatchFileParser(prompt, templates, name)
     if _is_csv(name, text):
         parser.parse_csv(text)
     else:
@@ -338,17 +320,13 @@ def _is_csv(name: str, text: str) -> bool:
 class _BatchFileParser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self, toolset: Toolset, prompt: str | None, templates: LineTemplates, name: str) -> None:
+    def __init__(self, prompt: str | None, templates: LineTemplates, name: str) -> None:
         self._name = name
         self._prompt = prompt
         self._templates = templates
         # The fields that the prompt or another template names.
         placeholders = _PLACEHOLDER.findall("\n".join([prompt or "", *templates.templates]))
         self._in_templates = [_field_name(field) for field in placeholders]
-        record = demo_of(toolset).batch_record
-        self._record_line = _record_line(record) if record else _TextLine
-        # The fields that a line may have if there is no prompt, each listed once.
-        self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
         # The check may read a script, and thousands of lines may name the same model.
         self._check_model = lru_cache(maxsize=256)(_check_model)
         self._lines: list[BatchLine] = []
@@ -424,11 +402,8 @@ class _BatchFileParser:
                 raise BatchInvalid(f"{location}: the header has no column {field!r}: it is {', '.join(header)[:200]!r}")
         named_columns = [cell for cell in header if cell]
         for cell, count in Counter(named_columns).items():
-            if not self._prompt and cell not in {*self._fields, *self._in_templates}:
-                raise BatchInvalid(
-                    f"{location}: unknown field {cell[:80]!r} in the header: use {', '.join(self._fields)}, "
-                    "or 'countermand batch run --prompt'"
-                )
+            if not self._prompt and cell not in {*_FIELDS, *self._in_templates}:
+                raise BatchInvalid(f"{location}: unknown field {cell[:80]!r} in the header: {_USE_KNOWN_FIELDS}")
             if count > 1:
                 raise BatchInvalid(f"{location}: the header has the field {cell[:80]!r} twice")
         return header
@@ -466,9 +441,7 @@ class _BatchFileParser:
         """The fields of a line without those that only templates use. A prompt makes the field ``text``."""
         if not self._prompt:
             return {
-                field: value
-                for field, value in record.items()
-                if field in self._fields or _field_name(field) not in values
+                field: value for field, value in record.items() if field in _FIELDS or _field_name(field) not in values
             }
         request: Record = {"text": _filled(self._prompt, values)}
         for field, value in record.items():
@@ -488,32 +461,30 @@ class _BatchFileParser:
         if fields is not None:
             self._add_line(number, fields, values)
 
-    def _validate(self, number: int, record: Record, *, strict: bool) -> _TextLine | _RecordLine | None:
+    def _validate(self, number: int, record: Record, *, strict: bool) -> _LineFields | None:
         """Check a record's fields and its model. If any is invalid, record a bad line and return None."""
-        # A line may be free text even if the demo defines a record.
-        line_type = _TextLine if "text" in record else self._record_line
         try:
-            fields = line_type.model_validate(record, strict=strict)
+            fields = _LineFields.model_validate(record, strict=strict)
             if fields.model:
                 self._check_model(fields.model)
         except ValidationError as error:
             for problem in error.errors():
                 field = ".".join(map(str, problem["loc"]))
-                self._refuse(number, field, _explain(problem, record, self._fields))
+                self._refuse(number, field, _explain(problem))
             return None
         except ModelUnavailable as error:
             self._refuse(number, "model", str(error))
             return None
         return fields
 
-    def _add_line(self, number: int, fields: _TextLine | _RecordLine, values: Record) -> None:
+    def _add_line(self, number: int, fields: _LineFields, values: Record) -> None:
         templates = self._templates
         user = None if templates.user is None else _filled(templates.user, values)
         if user is not None and not re.fullmatch(ID_PATTERN, user):
             self._refuse(number, "user", f"use 1 to 64 letters, digits, dots, underscores or dashes, not {user!r}")
             return
         # Masked before the id is made from them: the digest of a card number is as sensitive as the number.
-        text = masked(fields.as_text())
+        text = masked(fields.text)
         configurable = {key: _value_of(each, values) for key, each in templates.configurable.items()}
         context = {field: _value_of(each, values) for field, each in templates.context.items()}
 
@@ -674,13 +645,12 @@ def _delimiter_of(text: str, name: str) -> str:
     return found[0] if found else ","
 
 
-def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
+def _explain(error: ErrorDetails) -> str:
     """Reword one of pydantic's errors for the person who wrote the file."""
     if error["type"] == "extra_forbidden":
-        # A line with ``text`` is validated as a ``_TextLine``, which has none of the fields of the demo's record.
-        return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
+        return f"unknown field: {_USE_KNOWN_FIELDS}"
     if error["type"] == "missing":
-        return "missing: give this field, or the whole request as text"
+        return "missing: give the request in this field"
 
     quoted_value = f", not {json.dumps(error['input'])}"
     if error["type"] == "string_pattern_mismatch" and error.get("ctx", {}).get("pattern") == ID_PATTERN:

@@ -15,21 +15,16 @@ from countermand.agents.batch.snapshot import BatchSnapshot, read_snapshot
 from countermand.agents.batch.state import status_of
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga.history.temporal_queries import bounded_gather
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Principal
 
 
 def read_lines(
     given: Iterable[str | JsonObject] | Path,
-    toolset: Toolset,
     templates: LineTemplates,
     graph: ServedGraph,
     principal: Principal,
 ) -> Sequence[BatchLine]:
-    """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid.
-
-    ``toolset`` is as in ``read_batch``.
-    """
+    """Parse a batch's lines from a file or a list. Raises ``BatchInvalid`` if any is invalid."""
     if isinstance(given, str):
         raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
     if isinstance(given, Path):
@@ -41,7 +36,7 @@ def read_lines(
         name = "lines"
         content = "\n".join(map(json.dumps, records)).encode()
 
-    batch = read_batch(io.BytesIO(content), toolset, name=name, templates=templates)
+    batch = read_batch(io.BytesIO(content), name=name, templates=templates)
     batch = batch.with_valid_contexts(graph, principal)
     if batch.bad:
         first = batch.bad[0]

@@ -508,7 +508,7 @@ class Countermand:
         chosen_model = self._checked_model(graph, model)
         templates = LineTemplates(user=user, configurable=configurable or {}, context=context or {})
         templates.check_for(graph)
-        checked = read_lines(lines, self.tools, templates, graph, principal)
+        checked = read_lines(lines, templates, graph, principal)
         if not graph.takes_model and any(line.model for line in checked):
             raise CountermandError(f"the graph {graph.name} has its own models: remove the field 'model' of the lines")
         client = await self.client()

@@ -6,7 +6,6 @@ from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptExpectation as ScriptExpectation
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
-from countermand.saga.model.demo import BatchRecord as BatchRecord
 from countermand.saga.model.demo import Demo as Demo
 from countermand.saga.model.demo import FaultSwitch as FaultSwitch
 from countermand.saga.model.demo import SimulatorState as SimulatorState

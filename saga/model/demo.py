@@ -4,7 +4,6 @@ The demo registers a ``Demo`` when its tools are imported. Commands answer with 
 ``chat`` and the page show its example sentences and its faults, and ``batch`` reads its order files.
 """
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Protocol
@@ -64,14 +63,6 @@ class Simulator(Protocol):
         ...
 
 
-class BatchRecord(FrozenModel, ABC):
-    """The fields in which a line of a batch can give its request, instead of free text."""
-
-    @abstractmethod
-    def as_text(self) -> str:
-        """The request in words, as a user would say it."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class Demo:
     """What the demo adds to the commands. An application needs none of it.
@@ -80,7 +71,6 @@ class Demo:
         tools: Its tools. The rest applies only where these are loaded.
         graph: Its graph, as ``module:attribute``, because most commands don't need that slow import.
         examples: What a user may say; shown at the beginning of a chat.
-        batch_record: The fields of a batch's line.
         simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
             that URL, or None if these tools use others.
     """
@@ -88,7 +78,6 @@ class Demo:
     tools: Toolset
     graph: str = ""
     examples: tuple[str, ...] = ()
-    batch_record: type[BatchRecord] | None = None
     simulator: Callable[[Collection[str], str], Simulator | None] = lambda _tools, _url: None
 
     @property

@@ -17,7 +17,6 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_file, masked_for_log, masked_json, without_password
 from countermand.saga.model.serialization import well_formed_texts
 from countermand.saga.storage.envelope import EnvelopeCodec, StorageLocation, UndecodableValue, content_of
-from order_desk.toolset import DEMO
 
 
 @dataclass(frozen=True)
@@ -83,10 +82,10 @@ _READINGS = [
 
 _FILES = (
     b'{"id": "a", "text": "hello", "model": "stub", "max_attempts": 2}\n{"id": "a", "text": "other"}\n',
-    b'{"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}\n',
+    b'{"text": "a small environment", "model": "stub:careless", "max_attempts": 2}\n',
     b'{"order": 1.5e3, "id": [{"\\ud800": null}]}\n[\n',
     b'id,text\na,"two\nlines"\na,4242 4242 4242 4242\n',
-    b"\xef\xbb\xbfsep=;\r\nplan;region;email;hostname\r\nsmall;eu-west;ada@example.com;ada.example.dev\r\n",
+    b"\xef\xbb\xbfsep=;\r\nid;text;max_attempts\r\na;a small environment;2\r\n",
     b"order\tid\t\n1.2E+15\t#N/A\t\n7\tb\t\n",
     "text\nhello\n".encode("utf-16"),
 )
@@ -99,7 +98,7 @@ def read_batch_file(data: bytes) -> None:
     name, encoding, prompt = _READINGS[data[0] % len(_READINGS)]
     with suppress(BatchInvalid):
         # The page and the workflow get it as JSON.
-        read_batch(io.BytesIO(data[1:]), DEMO, name=name, encoding=encoding, prompt=prompt).model_dump_json()
+        read_batch(io.BytesIO(data[1:]), name=name, encoding=encoding, prompt=prompt).model_dump_json()
 
 
 _PLACE = StorageLocation("acme", "context", ("chat-1", 3))

@@ -51,7 +51,7 @@ PUBLIC = {
     """,
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
-        BatchRecord Demo register_model
+        Demo register_model
         SimulatorState acheck check isolated load_model simulator_url temporal_local
         temporal_skipping until
     """,

@@ -20,7 +20,6 @@ from countermand.agents.batch.snapshot import read_start_state
 from countermand.agents.batch.state import BatchSettings
 from countermand.saga.history.owners import ownership_of_batch
 from countermand.saga.model.access import Ownership
-from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import FrozenModel
 from countermand.servers.access.users import MESSAGE_COST, Permission
 from countermand.servers.web.endpoints import key_of
@@ -104,7 +103,7 @@ async def _read(call: RequestContext, upload: BatchUpload) -> ParsedBatchFile:
     """Parse an uploaded file. Unlike on the command line, a line may choose neither its model nor its attempts."""
     call.site.access.quotas.spend(call.user, MESSAGE_COST)
     file = io.BytesIO(upload.content.encode())
-    batch = await asyncio.to_thread(read_batch, file, tools_of(call.site.client), name=upload.name)
+    batch = await asyncio.to_thread(read_batch, file, name=upload.name)
 
     bad = list(batch.bad)
     reason = "the server chooses it: remove this field"

@@ -36,7 +36,7 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
     assert [(one["tool"], one["lines"]) for one in summary["failures"]] == [("authorize_payment", 1)]
     bad = [one["bad"] for one in printed if "bad" in one]
     ended = [BatchLineResult.model_validate(one) for one in printed if "bad" not in one]
-    assert {(one["number"], one["field"]) for one in bad} >= {(3, "plan"), (3, "region")}
+    assert {(one["number"], one["field"]) for one in bad} >= {(3, "plan"), (3, "text")}
     assert sorted((one.id, one.saga.state) for one in ended) == [
         ("a", SagaState.COMMITTED),
         ("b", SagaState.COMPENSATED),

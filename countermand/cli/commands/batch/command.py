@@ -549,7 +549,7 @@ def _read(
     try:
         templates.check_for(selected.graph)
         with nullcontext(sys.stdin.buffer) if file == STANDARD_INPUT else Path(file).open("rb") as source:
-            batch = read_batch(source, selected.tools, name=file, encoding=encoding, prompt=prompt, templates=templates)
+            batch = read_batch(source, name=file, encoding=encoding, prompt=prompt, templates=templates)
         batch = batch.with_valid_contexts(selected.graph, Principal(user=local_user()))
         return batch.model_copy(update={"lines": selected.check_lines(batch.lines)})
     except BatchInvalid as error:

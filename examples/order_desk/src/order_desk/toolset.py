@@ -2,27 +2,14 @@
 
 from typing import TYPE_CHECKING
 
-from typing_extensions import override
-
 from countermand import Toolset
-from countermand.testing import BatchRecord, Demo, register_model
+from countermand.testing import Demo, register_model
 from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
 from order_desk.simulator import simulator_for
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
-
-
-class OrderLine(BatchRecord, inventory.QuoteOrder):
-    """One order in a batch file."""
-
-    @override
-    def as_text(self) -> str:
-        return (
-            f"a {self.plan} environment in {self.region} for {self.email} at {self.hostname}, "
-            f"{self.load_balancers} load balancers, {self.quantity} machines"
-        )
 
 
 def make_stub(persona: str) -> "BaseChatModel":
@@ -52,7 +39,6 @@ DEMO = Toolset(
 ORDER_DESK = Demo(
     tools=DEMO,
     graph="order_desk.agents:desk",
-    batch_record=OrderLine,
     simulator=simulator_for,
     examples=(
         "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",

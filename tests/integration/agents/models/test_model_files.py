@@ -12,7 +12,6 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import load_model
 from countermand.agents.models.scripted import load_script
 from countermand.saga import CauseKind
-from order_desk.toolset import DEMO
 from tests.support.sagas.env import DemoEnv
 
 PRIVATE = "password: [hunter2\n\tuser: root\n"
@@ -78,7 +77,7 @@ def test_an_invalid_script_is_reported_without_its_content(private: Path) -> Non
 def test_a_line_of_a_batch_can_not_name_a_file() -> None:
     line = io.BytesIO(b'{"text": "an order", "model": "script:/etc/passwd"}\n')
 
-    (bad,) = read_batch(line, DEMO, name="orders.jsonl").bad
+    (bad,) = read_batch(line, name="orders.jsonl").bad
 
     assert bad.field == "model"
     assert "name them with --model, not in a batch" in bad.reason

@@ -11,27 +11,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from countermand.agents.batch.batch_file import MAX_LINES, BatchInvalid, ParsedBatchFile, read_batch
-from order_desk.toolset import DEMO
 
-ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
-WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev, 1 load balancers, 1 machines"
+WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
 
 
 def read(content: str | bytes, name: str = "orders.jsonl", **options: Any) -> ParsedBatchFile:  # noqa: ANN401 - passed on
     raw = content.encode() if isinstance(content, str) else content
-    return read_batch(io.BytesIO(raw), DEMO, name=name, **options)
+    return read_batch(io.BytesIO(raw), name=name, **options)
 
 
 def line(**change: object) -> str:
-    return json.dumps(ORDER | change) + "\n"
+    return json.dumps({"text": WORDS} | change) + "\n"
 
 
 def bad_fields(batch: ParsedBatchFile) -> list[tuple[int, str]]:
     return [(bad.number, bad.field) for bad in batch.bad]
 
 
-def test_the_fields_of_a_record_become_text() -> None:
+def test_a_line_has_its_id_text_model_and_attempts() -> None:
     batch = read(line(id="a", model="stub:careless", max_attempts=2))
     (only,) = batch.lines
     assert (only.id, only.text, only.model, only.max_attempts) == ("a", WORDS, "stub:careless", 2)
@@ -57,7 +55,7 @@ def test_a_line_without_an_id_does_not_collide_with_a_numeric_id() -> None:
 @pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"], ids=["plain", "BOM"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"], ids=["LF", "CRLF", "CR"])
 def test_csv_columns_can_have_any_order(start: bytes, end: str) -> None:
-    rows = ["hostname,quantity,email,plan,Region", "ada.example.dev,,ada@example.com,small,eu-west", ""]
+    rows = ["max_attempts,Text,id", f",{WORDS},a", ""]
     batch = read(start + end.join(rows).encode(), "orders.csv")
     assert [(one.number, one.text) for one in batch.lines] == [(2, WORDS)]
 
@@ -74,7 +72,7 @@ def test_identical_lines_with_the_same_id_are_one_line() -> None:
 
 
 def test_different_lines_with_the_same_id_are_all_refused() -> None:
-    batch = read(line(id="a") + line(id="b") + line(id="a", plan="large"))
+    batch = read(line(id="a") + line(id="b") + line(id="a", text="another order"))
     assert [one.id for one in batch.lines] == ["b"]
     assert bad_fields(batch) == [(1, "id"), (3, "id")]
 
@@ -103,25 +101,23 @@ def test_a_line_whose_generated_id_is_already_used_is_refused() -> None:
         ('{"text": "a\u2028b"}\n', "text", "U+2028 at position 2"),
         ('{"text": "a \\ud800 b"}\n', "text", "U+D800 at position 3"),
         ('{"a\\ud800": "b"}\n', "line", "in a field's name, the character U+D800"),
-        (line(quantity=0).replace("0}", "1e400}"), "line", "1e400 is too large"),
-        (line(quantity=0).replace("0}", "9" * 5_000 + "}"), "line", "a number of 5,000 digits is too large"),
-        (line(quantity=0).replace("0}", "Infinity}"), "line", "Infinity is not a number"),
+        (line(max_attempts=0).replace("0}", "1e400}"), "line", "1e400 is too large"),
+        (line(max_attempts=0).replace("0}", "9" * 5_000 + "}"), "line", "a number of 5,000 digits is too large"),
+        (line(max_attempts=0).replace("0}", "Infinity}"), "line", "Infinity is not a number"),
         ('{"text": "a", "text": "b"}\n', "line", "'text' appears twice"),
         ('{"text": NaN}\n', "line", "NaN is not a number"),
         ("[" * 60_000 + "\n", "line", "nested too deeply: a line is one flat object"),
         ('{"text": "' + "x" * 10_000_000 + '"}\n', "line", "bytes, but the limit is"),
         (b'{"text": "caf\xe9"}\n', "line", "byte 0xe9 at character 14 is no text: save it as UTF-8"),
-        (line(quantity="two"), "quantity", "valid integer"),
-        (line(quantity=True), "quantity", "valid integer"),
-        (line(plan="huge"), "plan", "'small', 'medium' or 'large', not \"huge\""),
-        (line(email="ada"), "email", "not a valid email"),
+        (line(max_attempts="two"), "max_attempts", "valid integer"),
+        (line(max_attempts=True), "max_attempts", "valid integer"),
+        (line(text=7), "text", "valid string, not 7"),
         (line(colour="red"), "colour", "unknown field"),
-        (line(text="and text"), "plan", "not allowed together with text"),
         (line(id="a/b"), "id", "use 1 to 64 letters"),
         (line(model="stub:nobody"), "model", "persona 'nobody'"),
         (line(max_attempts=0), "max_attempts", "greater than or equal to 1"),
         ('{"text": "  "}\n', "text", "at least 1 character"),
-        ('{"plan": "small"}\n', "region", "missing"),
+        ('{"id": "a"}\n', "text", "missing"),
     ],
 )
 def test_a_bad_line_is_reported_and_the_next_one_is_read(content: str | bytes, field: str, reason: str) -> None:
@@ -136,7 +132,7 @@ def test_bad_csv_rows_are_reported_and_the_others_are_read() -> None:
     rows = [b"id,text", b"a,an order,more", b"ID,Text", b"c,caf\xe9", b"d,an order", b"e," + b"x" * 70_000, b"f,"]
     batch = read(b"\n".join(rows), "orders.csv")
     assert [(one.number, one.id) for one in batch.lines] == [(5, "d")]
-    assert {bad.number: bad.field for bad in batch.bad} == {2: "line", 3: "line", 4: "line", 6: "line", 7: "hostname"}
+    assert {bad.number: bad.field for bad in batch.bad} == {2: "line", 3: "line", 4: "line", 6: "line", 7: "text"}
 
 
 def test_a_cell_with_line_breaks_is_one_request() -> None:
@@ -266,6 +262,6 @@ def test_a_file_with_too_many_errors_is_refused_as_a_whole() -> None:
 
 
 def test_an_error_does_not_repeat_a_card_number() -> None:
-    (bad,) = read(line(plan=CARDS[0])).bad
+    (bad,) = read(line(max_attempts=CARDS[0])).bad
 
     assert CARDS[0] not in bad.reason
