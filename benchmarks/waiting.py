@@ -14,7 +14,7 @@ import tempfile
 import uuid
 from collections.abc import AsyncGenerator, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from statistics import quantiles
@@ -24,7 +24,6 @@ from keys import create_keys
 from temporalio.client import Client
 
 from countermand import (
-    Countermand,
     CountermandPlugin,
     FrozenModel,
     Pending,
@@ -42,6 +41,7 @@ from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.settings import Settings
 from order_desk import agents
 from order_desk.toolset import DEMO, ORDER_DESK
+from tests.support.other_demo import install_demo
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.support.plans_worker import serve_plans
 
@@ -66,7 +66,7 @@ async def transfer(poll_after: timedelta) -> Transfer | Pending:
 
 
 TOOLSET = Toolset(DEMO, transfer)
-sagas = Countermand(TOOLSET, name="waiting")
+WAITING = replace(ORDER_DESK, tools=TOOLSET)
 
 
 @dataclass
@@ -142,6 +142,10 @@ async def installation() -> AsyncGenerator[Installation]:
         create_keys(folder)
         worker = servers.worker(settings, endpoints, folder)
         serve_plans(worker)
+        packages = folder / "packages"
+        install_demo(packages, "waiting:WAITING")
+        folders = filter(None, [str(packages), str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
+        worker.environment["PYTHONPATH"] = os.pathsep.join(folders)
         await stack.enter_async_context(run_servers(worker))
         plugin = CountermandPlugin(TOOLSET, cipher=load_cipher(folder))
         client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
@@ -183,8 +187,6 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="200 sagas and 5 orders a round, instead of 2,000 and 25")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    folders = filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
-    os.environ.update(COUNTERMAND_APP="waiting:sagas", PYTHONPATH=os.pathsep.join(folders))
     figures = asyncio.run(measure(200, 5) if options.quick else measure(2000, 25))
     print(json.dumps(figures, indent=None if options.json else 2))
 

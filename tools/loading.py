@@ -4,13 +4,16 @@ import pkgutil
 import sys
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import cast
 
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
+from countermand.tools.demo import Demo
 
 APP_VARIABLE = "COUNTERMAND_APP"
+
+NO_APP = "-"
+"""Tells a child process to load no application. An empty variable would not override the one in ``.env``."""
 
 
 def load_tools(app: str = "") -> Toolset:
@@ -23,23 +26,21 @@ def load_tools(app: str = "") -> Toolset:
     Raises:
         ToolDeclarationError: It can't be imported.
     """
-    name = app or default_toolset()
-    if not is_import_name(name):
-        return Toolset(BUILTIN)
-    # Only the user's own setting may refer to a module in the current folder.
-    named = import_named(name, APP_VARIABLE if app else "the demo", local=bool(app))
-    toolset = cast("Toolset", named) if name == default_toolset() else _toolset_of(named)
+    named = import_named(app, APP_VARIABLE) if is_import_name(app) else load_demo(app)
+    toolset = _toolset_of(named)
     if toolset is None:
         return Toolset(BUILTIN)
     # ``declared`` includes the tools of ``add`` and ``wrap``, for which a worker needs activities too.
     return Toolset(BUILTIN, toolset, *toolset.declared)
 
 
-def default_toolset() -> str:
-    """The name of the demo's toolset if that is installed, and otherwise that of the built-in tools."""
-    for entry in entry_points(group="countermand.tools", name="fallback"):
-        return entry.value
-    return "countermand.tools.builtin.toolset:BUILTIN"
+def load_demo(app: str = "") -> Demo | None:
+    """Import the demo; None if it is not installed, or if ``app`` names an application in its place."""
+    if app not in {"", NO_APP}:
+        return None
+    for entry in entry_points(group="countermand.demo"):
+        return entry.load()
+    return None
 
 
 def is_import_name(app: str) -> bool:
@@ -60,18 +61,18 @@ def may_have_toolset(app: str) -> bool:
 
 
 def _toolset_of(named: object) -> Toolset | None:
-    # A ``Countermand`` has its toolset in ``tools``.
+    # A ``Countermand`` and a ``Demo`` have their toolset in ``tools``.
     toolset = getattr(named, "tools", None)
     return toolset if isinstance(toolset, Toolset) else None
 
 
-def import_named(name: str, source: str, *, local: bool = True) -> object:
-    """Import and return ``module:attribute``. With ``local``, the module may be in the current folder.
+def import_named(name: str, source: str) -> object:
+    """Import and return ``module:attribute``. The module may be in the current folder.
 
     Raises:
         ToolDeclarationError: The import failed. The message cites ``source``, the setting or option that gave the name.
     """
-    if local and str(Path.cwd()) not in sys.path:
+    if str(Path.cwd()) not in sys.path:
         # As with ``python -m``, a module can be in the current folder.
         sys.path.append(str(Path.cwd()))
     try:

@@ -97,7 +97,7 @@ class TurnMiddleware(AgentMiddleware[Any, Any, Any]):
             raise SagaFailed(_cause_of(error)) from error
 
     def _model_named(self, name: str) -> BaseChatModel:
-        """The model with a name: a registered one, a script, or a provider's."""
+        """The model with a name: the stub, a script, or a provider's."""
         # A script that has changed on disk is read again.
         version = (name, script_version(name))
         with self._clients_lock:

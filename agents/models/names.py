@@ -1,24 +1,20 @@
 """The names of chat models, and what a name requires: a file, a package, an API key.
 
-A name's prefix, before the colon, is ``script``, a provider such as ``openai``, or one that ``register_model`` has
-added, such as the demo's ``stub``.
+A name's prefix, before the colon, is ``script``, a provider such as ``openai``, or the demo's ``stub``.
 """
 
 import os
 import re
-from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from countermand._imports import install_command
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.tools.loading import load_demo
 
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel
-
-FACTORIES: "dict[str, Callable[[str], BaseChatModel]]" = {}
-"""The functions that create the registered models, by prefix."""
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
@@ -38,14 +34,14 @@ _PROVIDERS = {
 }
 
 
-def register_model(prefix: str, factory: "Callable[[str], BaseChatModel]") -> None:
-    """Let ``--model`` name a stand-in for a real model, in every process that makes this call.
-
-    Args:
-        prefix: The part of the name before the colon.
-        factory: Takes the rest of the name, and returns the model. Raises ``ModelUnavailable`` for an unknown one.
-    """
-    FACTORIES[prefix] = factory
+def stub_model(persona: str) -> "BaseChatModel":
+    """Create the demo's model. Raises ``ModelUnavailable`` without the demo, or for an unknown persona."""
+    demo = load_demo()
+    if demo is None:
+        raise ModelUnavailable(
+            "the stub belongs to the demo, which is not installed: use script:PATH or provider:model"
+        )
+    return demo.stub(persona)
 
 
 def check_model_name(name: str) -> None:
@@ -55,17 +51,15 @@ def check_model_name(name: str) -> None:
         ModelUnavailable: The name is invalid; the message lists the valid forms.
     """
     kind, _, rest = name.partition(":")
-    if kind in FACTORIES:
-        if rest:
-            # Only the factory knows which names it accepts. It raises for any other.
-            FACTORIES[kind](rest)
+    if kind == "stub":
+        stub_model(rest)
     elif kind == "script":
         # This is imported late, because the base class of all models takes a second to load.
         from countermand.agents.models.clients import scripted_model  # noqa: PLC0415
 
         scripted_model(name, Path(rest))
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
-        forms = ", ".join([*FACTORIES, "script:PATH", "provider:model (openai:gpt-5)"])
+        forms = "stub, script:PATH, provider:model (openai:gpt-5)"
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
 
 
@@ -84,7 +78,7 @@ def check_provider(name: str) -> None:
         ModelUnavailable: The message says what to install, set or correct.
     """
     kind = name.partition(":")[0]
-    if kind == "script" or kind in FACTORIES:
+    if kind in {"script", "stub"}:
         return
     if os.environ.get(ALLOW_REQUESTS) == "0":
         raise ModelUnavailable(

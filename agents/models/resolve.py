@@ -5,7 +5,7 @@ from pathlib import Path
 from langchain_core.language_models import BaseChatModel
 
 from countermand.agents.models.clients import create_client, scripted_model
-from countermand.agents.models.names import FACTORIES, check_model_name, check_provider
+from countermand.agents.models.names import check_model_name, check_provider, stub_model
 
 
 def load_model(name: str) -> BaseChatModel:
@@ -20,8 +20,8 @@ def load_model(name: str) -> BaseChatModel:
     check_model_name(name)
     check_provider(name)
     kind, _, rest = name.partition(":")
-    if kind in FACTORIES:
-        return FACTORIES[kind](rest)
+    if kind == "stub":
+        return stub_model(rest)
     if kind == "script":
         return scripted_model(name, Path(rest))
     return create_client(name)

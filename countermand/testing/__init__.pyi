@@ -1,4 +1,3 @@
-from countermand.agents.models.names import register_model as register_model
 from countermand.agents.models.resolve import load_model as load_model
 from countermand.agents.models.scripted import OfflineModel as OfflineModel
 from countermand.agents.models.scripted import ScriptCall as ScriptCall
@@ -6,9 +5,6 @@ from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptExpectation as ScriptExpectation
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
-from countermand.saga.model.demo import Demo as Demo
-from countermand.saga.model.demo import FaultSwitch as FaultSwitch
-from countermand.saga.model.demo import SimulatorState as SimulatorState
 from countermand.testing.fault_check import CheckFailed as CheckFailed
 from countermand.testing.fault_check import acheck as acheck
 from countermand.testing.fault_check import check as check
@@ -17,3 +13,6 @@ from countermand.testing.isolation import isolated as isolated
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until
+from countermand.tools.demo import Demo as Demo
+from countermand.tools.demo import FaultSwitch as FaultSwitch
+from countermand.tools.demo import SimulatorState as SimulatorState

@@ -51,8 +51,7 @@ PUBLIC = {
     """,
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
-        Demo register_model
-        SimulatorState acheck check isolated load_model simulator_url temporal_local
+        Demo SimulatorState acheck check isolated load_model simulator_url temporal_local
         temporal_skipping until
     """,
 }

@@ -1,10 +1,8 @@
 """The tools that the tests' workers serve: the demo's, and those of ``tests.support``."""
 
 from countermand.saga.model.toolset import Toolset
-from countermand.testing import register_model
 from countermand.tools.builtin.toolset import BUILTIN
 from order_desk.toolset import DEMO
-from tests.support.models.cashier import Cashier
 from tests.support.providers import (
     account_payments,
     bulky_tools,
@@ -24,5 +22,3 @@ SHARED = Toolset(
     row_tools.TOOLS,
     unfenced_tools.TOOLS,
 )
-
-register_model("cashier", lambda _persona: Cashier())

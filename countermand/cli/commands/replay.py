@@ -23,14 +23,13 @@ from countermand.cli.terminal.console import (
     stdout,
 )
 from countermand.runtime.databases import open_checkpoints
-from countermand.saga.model.demo import demo_of
 from countermand.saga.model.exception_formatting import counted
 from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing.replay.bundle import CONTAINS, ReplayBundle, load_bundle, make_bundle
 from countermand.testing.replay.generated_test import NOT_TESTED, source_of_test
 from countermand.testing.replay.options import ReplayOptionInvalid, ReplayOptions
 from countermand.testing.replay.run import ReplayRun
-from countermand.tools.loading import load_tools
+from countermand.tools.loading import load_demo
 
 replay = App(name="replay")
 
@@ -77,7 +76,10 @@ async def record(
 
 def _graph_named(graph: str | None) -> str | None:
     """The graph of ``--graph``, or else the one that ``chat`` would use."""
-    return graph or default_graph() or demo_of(load_tools()).graph or None
+    if chosen := graph or default_graph():
+        return chosen
+    demo = load_demo()
+    return demo.graph if demo else None
 
 
 def _new_test(output: Path | None, saga_id: str) -> Path:

@@ -25,7 +25,6 @@ from countermand.runtime.client import connect, load_approver, options_of
 from countermand.runtime.databases import log_location
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, access_secret, make_folder
-from countermand.saga.model.demo import demo_of
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser, UserRole
 from countermand.servers.web import PORT
@@ -97,8 +96,6 @@ async def web(
             options=options_of(settings),
             feed=feed,
         )
-        if simulator := demo_of(selected.tools).simulator(served.tools, endpoints.world_url):
-            stack.push_async_callback(simulator.aclose)
         site = SiteContext(
             template=template,
             feed=feed,
@@ -108,7 +105,7 @@ async def web(
             sign_ins=stack.enter_context(closing(BrowserSessionStore(log_location(settings)))),
             callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
-            simulator=simulator,
+            simulator=selected.open_simulator(endpoints.world_url, stack),
             approver=load_approver(settings),
             hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
             temporal_ui=_namespace_page(endpoints),

@@ -11,12 +11,13 @@ The user's graph is usually served by the command's own process, on its applicat
 application of the settings' queue, so the workers of that queue serve it, and its orders outlive the command.
 """
 
+import pkgutil
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Annotated, NamedTuple, Self
 
 from cyclopts import Parameter
 
@@ -27,11 +28,11 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
-from countermand.saga.model.demo import demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
-from countermand.tools.loading import APP_VARIABLE, import_named, load_tools
+from countermand.tools.demo import Demo, Simulator
+from countermand.tools.loading import APP_VARIABLE, load_demo, load_tools
 
 if TYPE_CHECKING:
     from countermand.agents.chat.serving.graph_state import ChatGraph
@@ -78,17 +79,27 @@ class SelectedGraph:
         graph: Its name and task queue, by which workflows reach it.
         start: Serves the graph in this process until that exits; does nothing if workers serve the graph. This may
             start servers, so call it after all options have been checked.
+        demo: The demo, if the graph is its own.
     """
 
     settings: Settings
     tools: Toolset
     graph: ServedGraph
     start: Callable[[], None] = field(default=lambda: None)
+    demo: Demo | None = None
 
     @property
     def task_queue(self) -> str:
         """The task queue of its sagas."""
         return self.graph.task_queue or self.settings.task_queue
+
+    def open_simulator(self, url: str, stack: AsyncExitStack) -> Simulator | None:
+        """Return the controls of the demo's providers, which close with the stack; None for any other graph."""
+        if self.demo is None:
+            return None
+        simulator = self.demo.simulator(url)
+        stack.push_async_callback(simulator.aclose)
+        return simulator
 
     def configured(self, assignments: Sequence[str]) -> Self:
         """Return a copy whose graph has the values of ``--configurable``. Raises ``CommandError``."""
@@ -159,17 +170,13 @@ def load_selected_graph(graph: str | None, *, leave_to_workers: bool = False) ->
         leave_to_workers: Serve the user's graph only on embedded servers, whose own workers don't have it.
     """
     chosen = graph or default_graph()
-    sagas, loaded, name = choose_application(chosen) if chosen else load_default_application()
-    if loaded is None and not chosen:
-        raise CommandError("there is no agent: name your graph with --graph app:agent", USAGE)
+    if not chosen:
+        return _graph_of_demo()
+
+    sagas, loaded, name = choose_application(chosen)
     if loaded is None:
         source = f"--graph {graph}" if graph else APP_VARIABLE
         raise CommandError(f"{source} is a Countermand: name a graph, as in app:agent", USAGE)
-
-    if not chosen:
-        # Without a task queue of its own, the graph is left to the workers of the settings.
-        described = sagas.describe(loaded, name=name).model_copy(update={"task_queue": None})
-        return SelectedGraph(sagas.settings, sagas.tools, described)
 
     # On a cluster, the user has deployed workers for their own graph.
     if leave_to_workers and not sagas.settings.embedded:
@@ -181,6 +188,15 @@ def load_selected_graph(graph: str | None, *, leave_to_workers: bool = False) ->
         sagas.serve(loaded, name=name)
 
     return SelectedGraph(sagas.settings, sagas.tools, sagas.describe(loaded, name=name), start)
+
+
+def _graph_of_demo() -> SelectedGraph:
+    sagas, graph, name = load_default_application()
+    if graph is None:
+        raise CommandError("there is no agent: name your graph with --graph app:agent", USAGE)
+    # Without a task queue of its own, the graph is left to the workers of the settings.
+    described = sagas.describe(graph, name=name).model_copy(update={"task_queue": None})
+    return SelectedGraph(sagas.settings, sagas.tools, described, demo=load_demo())
 
 
 def default_graph() -> str | None:
@@ -219,11 +235,12 @@ def application_of_settings() -> "Countermand":
 
 
 def load_default_application() -> LoadedApplication:
-    """The application of the settings, with the demo's graph if it has the demo's tools."""
+    """The application of the settings, with the demo's graph unless they name another application."""
     sagas = application_of_settings()
-    demo = demo_of(sagas.tools)
-    graph = import_named(demo.graph, "the demo", local=False) if demo.graph else None
-    return LoadedApplication(sagas, cast("ChatGraph | None", graph), demo.graph_name)
+    demo = load_demo(sagas.settings.app)
+    if demo is None:
+        return LoadedApplication(sagas, None, "")
+    return LoadedApplication(sagas, pkgutil.resolve_name(demo.graph), demo.graph_name)
 
 
 def serve_local_undos(graph: str | None) -> Settings:

@@ -38,7 +38,6 @@ from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import HEADS_FILE, read_heads
 from countermand.saga.audit.verify import unexplained_heads
 from countermand.saga.history.temporal_queries import count_workers, if_found
-from countermand.saga.model.demo import demo_of
 from countermand.saga.model.errors import AuditError, CountermandError, TemporalUnreachable
 from countermand.saga.model.masking import without_password
 from countermand.saga.model.toolset import Toolset
@@ -49,6 +48,7 @@ from countermand.saga.recovery.namespace import missing_search_attributes, reten
 from countermand.saga.recovery.stuck import SagaBacklog, read_backlog, stranded_steps, stuck_workflows
 from countermand.saga.storage.database import open_database
 from countermand.settings import PREFIX, Settings
+from countermand.tools.loading import load_demo
 
 _GROUP_AND_OTHERS = 0o077
 """The permissions of the group and of all other users."""
@@ -251,7 +251,7 @@ async def collect(settings: Settings, endpoints: ServerEndpoints, release: Local
         readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _GROUP_AND_OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
         audit_problem=_audit_problem(settings),
-        simulator_problem=await _simulator_problem(release.tools, endpoints),
+        simulator_problem=await _simulator_problem(settings, endpoints),
         lost_heads=_lost_heads(settings),
         unknown_variables=unknown_variables(),
     )
@@ -387,13 +387,13 @@ async def _redis(url: str) -> RedisFacts | str:
     )
 
 
-async def _simulator_problem(toolset: Toolset, endpoints: ServerEndpoints) -> str | None:
+async def _simulator_problem(settings: Settings, endpoints: ServerEndpoints) -> str | None:
     """Return why the simulated providers do not respond; empty if they do, and None if none are in use."""
-    simulator = demo_of(toolset).simulator(toolset.keys(), endpoints.world_url)
-    if simulator is None or not endpoints.world_url:
+    demo = load_demo(settings.app)
+    if demo is None or not endpoints.world_url:
         return None
     try:
-        async with aclosing(simulator):
+        async with aclosing(demo.simulator(endpoints.world_url)) as simulator:
             await simulator.read()
     except CountermandError as error:
         # The message has the form "problem: fix", and the check adds its own fix.

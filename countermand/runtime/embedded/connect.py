@@ -168,11 +168,11 @@ async def _start(settings: Settings) -> SupervisorLease:
 
 def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
     """Start a supervisor that stops when no command uses it."""
-    from countermand.tools.loading import default_toolset, may_have_toolset  # noqa: PLC0415 - it loads Temporal's SDK
+    from countermand.tools.loading import NO_APP, may_have_toolset  # noqa: PLC0415 - it loads Temporal's SDK
 
     if settings.app and not may_have_toolset(settings.app):
         # The supervisor's worker does not serve a graph, so it need not import one.
-        settings = settings.model_copy(update={"app": default_toolset()})
+        settings = settings.model_copy(update={"app": NO_APP})
     with (settings.state_folder / "logs" / "supervisor.log").open("ab") as log:
         os.fchmod(log.fileno(), 0o600)
         process = subprocess.Popen(

@@ -13,7 +13,6 @@ from countermand.agents.chat.session_state import MAX_TEXT, SendMessageRequest
 from countermand.agents.chat.workflows.graph_turn import INTERRUPT
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.model.access import Ownership
-from countermand.saga.model.demo import Simulator
 from countermand.saga.model.types import ANONYMOUS, FrozenModel
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals_client import decide
@@ -26,6 +25,7 @@ from countermand.servers.web.saga_detail import cancel_saga
 from countermand.servers.web.site import RequestContext
 from countermand.servers.web.views import as_json
 from countermand.tools.builtin.toolset import revoke_transaction
+from countermand.tools.demo import Simulator
 
 Reason = Annotated[str, StringConstraints(strip_whitespace=True, max_length=1000)]
 

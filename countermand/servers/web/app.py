@@ -13,7 +13,6 @@ from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.staticfiles import StaticFiles
 
 from countermand.runtime.callback_urls import CALLBACKS, key_in
-from countermand.saga.model.demo import demo_of
 from countermand.saga.model.pending import StepCompletion
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, EffectKind
@@ -114,7 +113,7 @@ async def _me(call: RequestContext, _given: NoInput) -> JsonValue:
         "tools": [*writes],
         "answers": Permission.CHAT in permissions and site.users_answer,
         "undoes": Permission.CHAT in permissions and actions.may_revoke(call, graph),
-        "examples": [*demo_of(toolset).examples],
+        "examples": [*site.simulator.examples] if site.simulator else [],
     }
 
 

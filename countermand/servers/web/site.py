@@ -9,11 +9,11 @@ from temporalio.client import Client
 from countermand.agents.chat.client import ChatClient
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.audit.chain import AuditSigner
-from countermand.saga.model.demo import Simulator
 from countermand.servers.access.control import AccessControl
 from countermand.servers.access.sign_ins import BrowserSessionStore
 from countermand.servers.access.users import AuthenticatedUser
 from countermand.servers.web.live_topics import TopicBroker
+from countermand.tools.demo import Simulator
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,8 @@
-"""The demo's tools, with a stub model that can be held in the middle of an answer."""
+"""The demo, with a stub model that can be held in the middle of an answer."""
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,10 +10,8 @@ from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import ChatGenerationChunk
 from typing_extensions import override
 
-from countermand import Countermand
-from countermand.testing import register_model
 from order_desk.stub.model import StubModel
-from order_desk.toolset import DEMO
+from order_desk.toolset import DEMO, ORDER_DESK
 
 
 class HeldStub(StubModel):
@@ -32,5 +31,9 @@ class HeldStub(StubModel):
                 await asyncio.Event().wait()
 
 
-register_model("held", lambda file: HeldStub(held=Path(file)))
-sagas = Countermand(DEMO, name="crash")
+def _stub(file: str) -> StubModel:
+    return HeldStub(held=Path(file)) if file else StubModel()
+
+
+HOLDING = replace(ORDER_DESK, stub=_stub)
+"""Its model ``stub:PATH`` stalls."""

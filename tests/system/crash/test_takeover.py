@@ -70,7 +70,7 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
         order_at(4, phase, moment) for phase in (Phase.UNDO, Phase.FORWARD) for moment in (Moment.BEFORE, Moment.AFTER)
     ]
     for file, order in in_models.items():
-        await start_order(testbed, order, model=f"held:{file}")
+        await start_order(testbed, order, model=f"stub:{file}")
     await start_order(testbed, in_approval, graph=ASKING)
 
     async def approvals() -> list[str]:

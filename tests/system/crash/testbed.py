@@ -22,6 +22,7 @@ from countermand.saga.recovery.janitor import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.servers import until
 from order_desk.testing import WorldUnderTest
+from tests.support.other_demo import install_demo
 from tests.support.plans_worker import serve_plans
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
@@ -89,7 +90,7 @@ def _signal(server: EmbeddedServer, sign: signal.Signals) -> None:
 @asynccontextmanager
 async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     """Start the servers, with a janitor that sweeps every second."""
-    settings = Settings(state_folder=folder, namespace="crash", task_queue="crash", app=f"{held_model.__name__}:sagas")
+    settings = Settings(state_folder=folder, namespace="crash", task_queue="crash")
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)
     ports = servers.ServerPorts().with_free_ports()
@@ -121,8 +122,10 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
         worker = servers.worker(settings, proxied, folder)
         serve_plans(worker)
         worker.environment["COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"] = "true"
+        packages = folder / "packages"
+        install_demo(packages, f"{held_model.__name__}:HOLDING")
         root = Path(__file__).parents[3]
-        worker.environment["PYTHONPATH"] = os.pathsep.join(map(str, (root, root / "examples/order_desk/src")))
+        worker.environment["PYTHONPATH"] = os.pathsep.join(map(str, (packages, root, root / "examples/order_desk/src")))
         stack.push_async_callback(worker.stop)
         testbed = CrashTestbed(
             temporal=temporal,

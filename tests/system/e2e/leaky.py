@@ -1,14 +1,14 @@
 """Tools that leak secrets, for ``test_secrets``."""
 
 import os
+from dataclasses import replace
 
 from countermand import Policy
 from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
-from countermand.testing import Demo
 from countermand.tools.decorators import read_only
-from order_desk.toolset import DEMO
+from order_desk.toolset import DEMO, ORDER_DESK
 from tests.support.models.desks import order_desk
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
@@ -35,5 +35,5 @@ async def check_card(reference: str) -> CardOnFile:
 
 
 TOOLS = Toolset(DEMO, look_up_card, check_card)
-Demo(tools=TOOLS, graph="tests.system.e2e.leaky:desk").register()
+LEAKY = replace(ORDER_DESK, tools=TOOLS, graph="tests.system.e2e.leaky:desk")
 desk = order_desk(Policy(), "look_up_card", "check_card", of=TOOLS)

@@ -66,7 +66,7 @@ async def test_an_invalid_line_is_a_usage_error_and_with_strict_no_line_runs(
 ) -> None:
     strict = await commands.run("batch", "run", "-", "--batch", batch, "--strict", piped=order(batch, "a") + BAD)
     assert strict.code == 2
-    assert "-:2: plan: Input should be 'small', 'medium' or 'large', not \"huge\"" in strict.err
+    assert "-:2: plan: unknown field: use id, text, model, max_attempts" in strict.err
     assert "error: -: 1 invalid line, see above: nothing was done" in strict.err
     assert not await embedded_world.ledger()
 

@@ -38,6 +38,7 @@ from tests.support.commands import CommandResult, Commands, Running
 from tests.support.histories.payloads import decode_payloads
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.clerk import clerk_with
+from tests.support.other_demo import install_demo
 from tests.support.own_graphs import GO
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
@@ -68,10 +69,7 @@ def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Comm
     """Commands with the defaults, tools that leak, and secrets in their environment."""
     folder = tmp_path_factory.mktemp("secrets") / "state"
     # The tools are installed in place of the demo, so that the embedded worker runs them, and writes their log.
-    package = folder.parent / "leaky-1.0.dist-info"
-    package.mkdir()
-    (package / "METADATA").write_text("Name: leaky\nVersion: 1.0\n")
-    (package / "entry_points.txt").write_text("[countermand.tools]\nfallback = tests.system.e2e.leaky:TOOLS\n")
+    install_demo(folder.parent, "tests.system.e2e.leaky:LEAKY")
     environment = {
         "PYTHONPATH": f"{folder.parent}:{Path(__file__).parents[3]}",
         "COUNTERMAND_TOKEN": MCP_TOKEN,

@@ -88,7 +88,7 @@ async def test_sagas_are_chosen_by_their_build(temporal_local: Client, world: Wo
 async def test_a_conversation_continues_on_the_new_version(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
     env = DemoEnv(client=temporal_local, task_queue=queue, world=world)
-    talk = env.chat(model="cashier")
+    talk = env.chat(model="stub:cashier")
     async with providers_at(world.url):
         async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="1"):
             await activate(temporal_local, queue, "1")

@@ -30,8 +30,8 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect, options_of
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.demo import Simulator, demo_of
 from countermand.saga.model.types import ID_PATTERN
+from countermand.tools.demo import Simulator
 
 
 def chat(
@@ -158,6 +158,4 @@ async def _connect(
         options=options_of(settings),
         feed=SessionFeed(redis),
     )
-    if simulator := demo_of(selected.tools).simulator(graph.tools, endpoints.world_url):
-        stack.push_async_callback(simulator.aclose)
-    return chat_client, simulator
+    return chat_client, selected.open_simulator(endpoints.world_url, stack)

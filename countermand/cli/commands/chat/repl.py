@@ -63,7 +63,6 @@ from countermand.cli.terminal.interruption import run_in
 from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
 from countermand.saga.model.access import TenantScope
-from countermand.saga.model.demo import Simulator, SimulatorState, demo_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import (
     ApprovalRequest,
@@ -72,7 +71,6 @@ from countermand.saga.model.reports import (
     SagaState,
     undid_nothing,
 )
-from countermand.saga.model.toolset import tools_of
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.recovery.residuals_client import latest_report
@@ -81,6 +79,7 @@ from countermand.saga.revocation.client import RevocationReport, preview_revoke,
 from countermand.saga.revocation.preview import SagaPreview
 from countermand.saga.revocation.selection import Selection
 from countermand.settings import Settings
+from countermand.tools.demo import Simulator, SimulatorState
 
 _KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order; Ctrl-D exits."
 
@@ -174,10 +173,9 @@ class ChatTerminal:
         return COMMITTED
 
     def _greet(self) -> None:
-        examples = demo_of(tools_of(self._chat.client)).examples
-        if examples:
-            self._console.print(f"Say what you need, for example:\n  {examples[0]}", style="dim", soft_wrap=True)
         if self._simulator:
+            example = self._simulator.examples[0]
+            self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
             # This is only a hint, so the chat begins even if the simulator does not respond.
             with suppress(CountermandError):
                 show_hint(run_in(self._runner, self._simulator.read()), self._console)

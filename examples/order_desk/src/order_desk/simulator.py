@@ -1,7 +1,7 @@
 """The faults that a visitor of the demo can switch on, and what its providers hold."""
 
 from collections import Counter
-from collections.abc import Collection, Generator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from ssl import SSLContext
@@ -74,6 +74,10 @@ class WorldSimulator:
     """
 
     url: str = field(repr=False)
+    examples: tuple[str, ...] = (
+        "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
+        "a small environment in us-east for grace@example.com at grace.example.dev",
+    )
     replies: Mapping[str, str] = field(default_factory=lambda: {"quote_order": "Yes, place it"})
     _tls: SSLContext = field(default_factory=httpx2.create_ssl_context)
     _held: dict[str, AsyncExitStack] = field(default_factory=dict[str, AsyncExitStack])
@@ -152,8 +156,3 @@ def _reaching_the_world() -> Generator[None]:
         # The error's own text may have the URL with its token.
         problem = f"the simulated providers are unavailable ({type(error).__name__}): run 'countermand doctor'"
         raise CountermandError(problem) from None
-
-
-def simulator_for(tools: Collection[str], url: str) -> WorldSimulator | None:
-    """The controls of the world, for a graph whose orders these faults break."""
-    return WorldSimulator(url) if "register_domain_route" in tools else None

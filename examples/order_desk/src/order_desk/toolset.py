@@ -3,10 +3,10 @@
 from typing import TYPE_CHECKING
 
 from countermand import Toolset
-from countermand.testing import Demo, register_model
+from countermand.testing import Demo
 from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
-from order_desk.simulator import simulator_for
+from order_desk.simulator import WorldSimulator
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
@@ -36,14 +36,4 @@ DEMO = Toolset(
     lifespan=configured_providers,
 )
 
-ORDER_DESK = Demo(
-    tools=DEMO,
-    graph="order_desk.agents:desk",
-    simulator=simulator_for,
-    examples=(
-        "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
-        "a small environment in us-east for grace@example.com at grace.example.dev",
-    ),
-)
-ORDER_DESK.register()
-register_model("stub", make_stub)
+ORDER_DESK = Demo(tools=DEMO, graph="order_desk.agents:desk", simulator=WorldSimulator, stub=make_stub)

@@ -46,7 +46,7 @@ async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env
 
 
 async def test_the_same_key_sent_twice_is_one_order(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
 
     first, second = await asyncio.gather(*(talk.say(ORDER, confirmed=True, idempotency_key="once") for _ in range(2)))
     third = await talk.say(ORDER, confirmed=True, idempotency_key="once")
@@ -56,7 +56,7 @@ async def test_the_same_key_sent_twice_is_one_order(saga_env: DemoEnv) -> None:
 
 
 async def test_two_identical_orders_are_two_orders(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
 
     await talk.say(ORDER, confirmed=True)
     await talk.say(ORDER, confirmed=True)
@@ -66,7 +66,7 @@ async def test_two_identical_orders_are_two_orders(saga_env: DemoEnv) -> None:
 
 
 async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     await saga_env.world.fault("payments.capture", "http_503", retry_after_s=3600)
 
     failed = await talk.say(ORDER, confirmed=True)
@@ -78,7 +78,7 @@ async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: DemoEnv)
 
 
 async def test_a_message_during_a_running_turn_is_queued(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     first = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
@@ -162,7 +162,7 @@ async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reaso
 
 
 async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
@@ -179,7 +179,7 @@ async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: DemoEnv
 
 
 async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
@@ -197,7 +197,7 @@ async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: 
 
 
 async def test_the_saga_of_a_terminated_session_completes(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
@@ -210,7 +210,7 @@ async def test_the_saga_of_a_terminated_session_completes(saga_env: DemoEnv) -> 
 
 async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("payments.capture", "hang")
-    talk = saga_env.chat(model="cashier")
+    talk = saga_env.chat(model="stub:cashier")
     first = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
     await talk.begin(ORDER.replace("ada.example.dev", "eve.example.dev"), confirmed=True)

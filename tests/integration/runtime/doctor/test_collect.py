@@ -36,7 +36,6 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
             namespace=client.namespace,
             task_queue=client.namespace,
             redis_url=redis.url,
-            app="tests.support.application:sagas",
             world_url="http://:secret@127.0.0.1:1",
             state_folder=tmp_path,
             accept_plain_payloads=True,

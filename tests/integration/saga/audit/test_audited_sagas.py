@@ -235,7 +235,7 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
         client=audited.client,
         task_queue=audited.task_queue,
         session=audited.new_id(),
-        model="cashier",
+        model="stub:cashier",
         graph=audited.serve(PARTIAL_ORDERS),
     )
     result = await Talk(chat).say(ORDER_TEXT, confirmed=True)

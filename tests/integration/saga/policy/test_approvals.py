@@ -72,7 +72,7 @@ async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_
 
 @pytest.mark.parametrize(("policy", "asks"), [("above 18500", False), ("above 18499", True), ("never", False)])
 async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, policy: str, asks: bool) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(authorize_payment=policy))
+    turn = await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk_with_approvals(authorize_payment=policy))
     if asks:
         (request,) = await wait_for_approvals(turn)
         await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -81,7 +81,7 @@ async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, pol
 
 
 async def test_a_second_decision_returns_the_first_one(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     first = await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -105,7 +105,7 @@ async def test_a_decision_for_other_arguments_is_refused(saga_env: DemoEnv) -> N
 
 
 async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk_with_approvals(capture_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk_with_approvals(capture_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     await turn.cancel(reason="the customer left")
@@ -122,7 +122,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
     options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
     request = TurnInput(
         text=TEXT,
-        model="cashier",
+        model="stub:cashier",
         graph=saga_env.serve(desk_with_approvals(authorize_payment="always")),
         confirmed=True,
         options=options,
@@ -144,7 +144,7 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -
     desk = order_desk(Policy(approvals={"authorize_payment": "always"}, four_eyes=True))
     order = TurnInput(
         text=TEXT,
-        model="cashier",
+        model="stub:cashier",
         graph=saga_env.serve(desk),
         confirmed=True,
         principal=Principal(user="ada"),
@@ -208,7 +208,7 @@ async def test_two_requests_of_one_message_are_decided_separately(
 async def test_an_approval_request_survives_its_worker(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
     served = SagaEnv(temporal_local, queue).serve(desk_with_approvals(authorize_payment="always"))
-    order = TurnInput(text=TEXT, model="cashier", graph=served, confirmed=True)
+    order = TurnInput(text=TEXT, model="stub:cashier", graph=served, confirmed=True)
 
     async def listed() -> list[str]:
         return [one.id for one in (await pending_approvals(temporal_local)).requests if one.id.startswith(queue)]

@@ -86,7 +86,7 @@ async def test_an_order_within_its_limits_is_placed(saga_env: DemoEnv) -> None:
 
 
 async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(model="cashier", graph=desk_with_limits(session=Limit(count=1)))
+    talk = saga_env.chat(model="stub:cashier", graph=desk_with_limits(session=Limit(count=1)))
 
     first = await talk.say(TEXT, confirmed=True)
     second = await talk.say(TEXT, confirmed=True)
@@ -101,7 +101,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
     allowed, ordered = (10, 50) if full else (2, 5)
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=allowed))
     texts = [TEXT.replace("ada.example.dev", f"host-{number}.example.dev") for number in range(ordered)]
-    turns = [await saga_env.start_turn(text, model="cashier", graph=desk, tenant=tenant) for text in texts]
+    turns = [await saga_env.start_turn(text, model="stub:cashier", graph=desk, tenant=tenant) for text in texts]
     results = await asyncio.gather(*(turn.result() for turn in turns))
 
     assert await active_kinds(saga_env) == ["payment"] * allowed
@@ -114,11 +114,11 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
 async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     await saga_env.world.fault("payments.capture", "http_503", retry_after_s=3600)
-    failed = await (await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)).result()
+    failed = await (await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)).result()
     left = await count_reservations(saga_env, tenant)
     await saga_env.world.clear_faults()
 
-    placed = await (await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)).result()
+    placed = await (await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)).result()
 
     assert (failed.saga.state, left) == (SagaState.COMPENSATED, 0)
     assert placed.saga.state is SagaState.COMMITTED
@@ -127,7 +127,7 @@ async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> No
 async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, desk = saga_env.task_queue, desk_with_limits(day=Limit(count=1))
     fault = await saga_env.world.fault("payments.capture", "hang")
-    turn = await saga_env.start_turn(TEXT, model="cashier", graph=desk, tenant=tenant)
+    turn = await saga_env.start_turn(TEXT, model="stub:cashier", graph=desk, tenant=tenant)
     await until(lambda: saga_env.world.fired(fault))
     before = await count_reservations(saga_env, tenant)
 

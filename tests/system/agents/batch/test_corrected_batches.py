@@ -42,7 +42,7 @@ class NamedBatch:
 
     async def start(self, *lines: BatchLine, stop_after: FailureThreshold | None = None) -> bool:
         settings = BatchSettings(
-            model="cashier",
+            model="stub:cashier",
             graph=self.env.serve(PARTIAL_ORDERS),
             options=self.env.options,
             concurrency=1 if stop_after else 2,

@@ -101,7 +101,7 @@ class Batch:
 def new_batch(env: DemoEnv, lines: list[BatchLine], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
     graph = env.serve(PARTIAL_ORDERS)
-    defaults: dict[str, object] = {"model": "cashier", "graph": graph, "options": env.options}
+    defaults: dict[str, object] = {"model": "stub:cashier", "graph": graph, "options": env.options}
     return Batch(env, name, lines, BatchSettings.model_validate(defaults | settings))
 
 

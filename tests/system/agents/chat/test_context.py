@@ -47,7 +47,7 @@ async def test_a_turn_reads_the_context_that_the_previous_turn_cached(
     temporal_local: Client, world: WorldUnderTest, valkey: RedisServer
 ) -> None:
     async with worker(temporal_local, world, valkey.url, "shared-one") as one:
-        talk = one.env.chat(model="cashier", graph=PARTIAL_ORDERS)
+        talk = one.env.chat(model="stub:cashier", graph=PARTIAL_ORDERS)
         await talk.say(ORDER)
         before = one.cache.counters()
         placed = await talk.say("yes")
@@ -63,7 +63,7 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
 ) -> None:
     queue = "shared-two"
     async with worker(temporal_local, world, valkey.url, queue) as first:
-        talk = first.env.chat(model="cashier", graph=PARTIAL_ORDERS)
+        talk = first.env.chat(model="stub:cashier", graph=PARTIAL_ORDERS)
         await talk.say(ORDER)
     async with worker(temporal_local, world, valkey.url, queue) as second:
         second.env.serve(PARTIAL_ORDERS)

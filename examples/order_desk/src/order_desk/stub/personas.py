@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from langchain_core.messages import HumanMessage, ToolMessage
 
 from order_desk.stub.desk import Desk, Reply
+from order_desk.stub.order_steps import STEPS
 from order_desk.stub.policy import listen, order, quote
 
 
@@ -18,6 +19,18 @@ def forgetful(desk: Desk) -> Reply:
     reply = order(desk)
     captures = any(name.startswith("capture_") for name, _ in reply.calls)
     return Reply("All done, I think.") if captures else reply
+
+
+def cashier(desk: Desk) -> Reply:
+    """Takes the payment, and skips the rest of the order."""
+    if isinstance(desk.last, ToolMessage) and desk.last.name == "capture_payment" and not desk.error:
+        return Reply("Paid.")
+    reply = order(desk)
+    if desk.quote is None or not any(name in STEPS for name, _ in reply.calls):
+        return reply
+    name = "capture_payment" if "authorize_payment" in desk.results else "authorize_payment"
+    (args,) = STEPS[name].calls(desk, desk.quote)
+    return Reply(calls=((name, args),))
 
 
 def careless(desk: Desk) -> Reply:
@@ -54,5 +67,6 @@ PERSONAS: Mapping[str, Callable[[Desk], Reply]] = {
     "forgetful": forgetful,
     "twice": twice,
     "gullible": gullible,
+    "cashier": cashier,
 }
 """By name, as in ``stub:NAME``."""

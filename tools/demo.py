@@ -1,15 +1,18 @@
 """The one seam between the commands and the demo, which is a package of its own.
 
-The demo registers a ``Demo`` when its tools are imported. Commands answer with its graph if no application is named.
-``chat`` and the page show its example sentences and its faults, and ``batch`` reads its order files.
+Its entry point names a ``Demo``. If no application is named, commands answer with its graph, and ``chat`` and the page
+show its example sentences and its faults.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
+
+if TYPE_CHECKING:  # loading it takes a second
+    from langchain_core.language_models import BaseChatModel
 
 # Simulated providers, which a visitor can break to see a rollback: on the page, and in ``chat``.
 
@@ -46,6 +49,11 @@ class Simulator(Protocol):
     """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached."""
 
     @property
+    def examples(self) -> tuple[str, ...]:
+        """At least one request that these providers can fulfill; shown at the beginning of a chat."""
+        ...
+
+    @property
     def replies(self) -> Mapping[str, str]:
         """Suggested one-click replies for the user, by the name of the last tool that a turn has called."""
         ...
@@ -68,34 +76,18 @@ class Demo:
     """What the demo adds to the commands. An application needs none of it.
 
     Attributes:
-        tools: Its tools. The rest applies only where these are loaded.
+        tools: Its tools.
         graph: Its graph, as ``module:attribute``, because most commands don't need that slow import.
-        examples: What a user may say; shown at the beginning of a chat.
-        simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
-            that URL, or None if these tools use others.
+        simulator: Returns the controls of the simulated providers at a URL.
+        stub: Creates the model ``stub:PERSONA``. Raises ``ModelUnavailable`` for an unknown persona.
     """
 
     tools: Toolset
-    graph: str = ""
-    examples: tuple[str, ...] = ()
-    simulator: Callable[[Collection[str], str], Simulator | None] = lambda _tools, _url: None
+    graph: str
+    simulator: Callable[[str], Simulator]
+    stub: "Callable[[str], BaseChatModel]"
 
     @property
     def graph_name(self) -> str:
         """The name under which its graph is served."""
         return self.graph.replace(":", ".")
-
-    def register(self) -> None:
-        """Make it known to the commands of this process."""
-        _registered.append(self)
-
-
-_registered: list[Demo] = []
-
-
-def demo_of(tools: Toolset) -> Demo:
-    """The latest demo whose tools are among these; or else an empty one, which adds nothing."""
-    for demo in reversed(_registered):
-        if demo.tools.keys() <= tools.keys():
-            return demo
-    return Demo(tools=Toolset())
