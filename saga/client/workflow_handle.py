@@ -39,7 +39,6 @@ from countermand.saga.workflows.messages import (
 )
 from countermand.saga.workflows.user_workflow import STATUS
 
-T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=ClientRequest)
 
 _IN_FLIGHT = 8
