@@ -2,27 +2,14 @@
 
 from typing import TYPE_CHECKING
 
-from typing_extensions import override
-
 from countermand import Toolset
-from countermand.testing import BatchRecord, Demo, register_model
+from countermand.testing import Demo
 from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
-from order_desk.simulator import simulator_for
+from order_desk.simulator import WorldSimulator
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
-
-
-class OrderLine(BatchRecord, inventory.QuoteOrder):
-    """One order in a batch file."""
-
-    @override
-    def as_text(self) -> str:
-        return (
-            f"a {self.plan} environment in {self.region} for {self.email} at {self.hostname}, "
-            f"{self.load_balancers} load balancers, {self.quantity} machines"
-        )
 
 
 def make_stub(persona: str) -> "BaseChatModel":
@@ -49,15 +36,4 @@ DEMO = Toolset(
     lifespan=configured_providers,
 )
 
-ORDER_DESK = Demo(
-    tools=DEMO,
-    graph="order_desk.agents:desk",
-    batch_record=OrderLine,
-    simulator=simulator_for,
-    examples=(
-        "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
-        "a small environment in us-east for grace@example.com at grace.example.dev",
-    ),
-)
-ORDER_DESK.register()
-register_model("stub", make_stub)
+ORDER_DESK = Demo(tools=DEMO, graph="order_desk.agents:desk", simulator=WorldSimulator, stub=make_stub)

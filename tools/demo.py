@@ -1,16 +1,18 @@
 """The one seam between the commands and the demo, which is a package of its own.
 
-The demo registers a ``Demo`` when its tools are imported. Commands answer with its graph if no application is named.
-``chat`` and the page show its example sentences and its faults, and ``batch`` reads its order files.
+Its entry point names a ``Demo``. If no application is named, commands answer with its graph, and ``chat`` and the page
+show its example sentences and its faults.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
+
+if TYPE_CHECKING:  # loading it takes a second
+    from langchain_core.language_models import BaseChatModel
 
 # Simulated providers, which a visitor can break to see a rollback: on the page, and in ``chat``.
 
@@ -47,6 +49,11 @@ class Simulator(Protocol):
     """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached."""
 
     @property
+    def examples(self) -> tuple[str, ...]:
+        """At least one request that these providers can fulfill; shown at the beginning of a chat."""
+        ...
+
+    @property
     def replies(self) -> Mapping[str, str]:
         """Suggested one-click replies for the user, by the name of the last tool that a turn has called."""
         ...
@@ -64,49 +71,23 @@ class Simulator(Protocol):
         ...
 
 
-class BatchRecord(FrozenModel, ABC):
-    """The fields in which a line of a batch can give its request, instead of free text."""
-
-    @abstractmethod
-    def as_text(self) -> str:
-        """The request in words, as a user would say it."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class Demo:
     """What the demo adds to the commands. An application needs none of it.
 
     Attributes:
-        tools: Its tools. The rest applies only where these are loaded.
+        tools: Its tools.
         graph: Its graph, as ``module:attribute``, because most commands don't need that slow import.
-        examples: What a user may say; shown at the beginning of a chat.
-        batch_record: The fields of a batch's line.
-        simulator: Takes the names of a graph's tools and a URL. Returns the controls of the simulated providers at
-            that URL, or None if these tools use others.
+        simulator: Returns the controls of the simulated providers at a URL.
+        stub: Creates the model ``stub:PERSONA``. Raises ``ModelUnavailable`` for an unknown persona.
     """
 
     tools: Toolset
-    graph: str = ""
-    examples: tuple[str, ...] = ()
-    batch_record: type[BatchRecord] | None = None
-    simulator: Callable[[Collection[str], str], Simulator | None] = lambda _tools, _url: None
+    graph: str
+    simulator: Callable[[str], Simulator]
+    stub: "Callable[[str], BaseChatModel]"
 
     @property
     def graph_name(self) -> str:
         """The name under which its graph is served."""
         return self.graph.replace(":", ".")
-
-    def register(self) -> None:
-        """Make it known to the commands of this process."""
-        _registered.append(self)
-
-
-_registered: list[Demo] = []
-
-
-def demo_of(tools: Toolset) -> Demo:
-    """The latest demo whose tools are among these; or else an empty one, which adds nothing."""
-    for demo in reversed(_registered):
-        if demo.tools.keys() <= tools.keys():
-            return demo
-    return Demo(tools=Toolset())
