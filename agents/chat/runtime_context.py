@@ -74,7 +74,7 @@ def with_line_values(schema: type | None, filled: dict[str, object] | None, valu
 
 
 def _validates_itself(schema: type) -> bool:
-    return issubclass(schema, BaseModel) or is_pydantic_dataclass(schema)
+    return is_pydantic_dataclass(schema) or issubclass(schema, BaseModel)
 
 
 @lru_cache(maxsize=256)

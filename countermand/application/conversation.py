@@ -16,8 +16,9 @@ from countermand.saga.client.loop_bridge import blocking
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.reports import SagaReport
 
-_POLL_INTERVAL = 2.0
-"""Seconds between polls for calls that wait for a person or a provider."""
+_FIRST_POLL_INTERVAL = 2.0
+_LONGEST_POLL_INTERVAL = 30.0
+"""Seconds between polls for calls that wait for a person or a provider. Each poll counts against a rate limit."""
 
 
 class Conversation:
@@ -113,14 +114,16 @@ async def _result(chat: ChatClient, accepted: AcceptedTurn) -> TurnResult:
     """Wait for a turn's result. Meanwhile, log what the turn waits for, so that the program does not seem to hang."""
     result = asyncio.create_task(chat.result(accepted))
     logged: set[str] = set()
+    interval = _FIRST_POLL_INTERVAL
     try:
         while True:
-            done, _ = await asyncio.wait([result], timeout=_POLL_INTERVAL)
+            done, _ = await asyncio.wait([result], timeout=interval)
             if done:
                 return result.result()
             report = await chat.report(accepted)
             if report is not None:
                 _log_new_waits(report, logged)
+            interval = min(2 * interval, _LONGEST_POLL_INTERVAL)
     finally:
         result.cancel()
 

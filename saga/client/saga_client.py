@@ -467,8 +467,9 @@ class SagaClient:
                 await workflow.status()
                 last_answer = time.monotonic()
             except (RPCError, WorkflowQueryFailedError) as error:
-                if isinstance(error, RPCError) and error.status is RPCStatusCode.RESOURCE_EXHAUSTED:
-                    # Temporal is up, and only throttles us.
+                is_throttled = isinstance(error, RPCError) and error.status is RPCStatusCode.RESOURCE_EXHAUSTED
+                # A served run gives up all the same. Its turn then starts another, which sends fewer heartbeats.
+                if is_throttled and not self.start.client:
                     last_answer = time.monotonic()
                 is_overdue = time.monotonic() - last_answer > self._engine.outage_timeout.total_seconds()
                 if is_overdue and not request.done():

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import Context
 from copy import copy
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any, cast
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -74,10 +75,13 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.cache.session_feed import SessionFeed
 from countermand.cache.sql_checkpointer import FencingToken, SqlCheckpointer
 from countermand.saga.client.saga_client import SagaClient
+from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serialization import well_formed
 from countermand.saga.pipeline.http_and_network_errors import retry_after_of
 from countermand.tools import name_index
+
+_DESCRIBE_TIMEOUT = timedelta(seconds=30)
 
 
 class GraphRunner:
@@ -495,7 +499,9 @@ class _ServedGraphRun:
 
     async def _is_current(self) -> bool:
         """Ask Temporal whether it still counts this run's activity as running."""
-        description = await self._saga.describe()
+        # This does not outlast a rate limit, which the heartbeats of waiting runs may be using up.
+        with unreachable_means("Another run continues the turn"):
+            description = await self._saga.describe(rpc_timeout=_DESCRIBE_TIMEOUT)
         pending = description.raw_description.pending_activities
         return any(each.activity_id == self._activity_id for each in pending)
 

@@ -48,7 +48,7 @@ from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import if_found, initial_state
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
-from countermand.saga.model.errors import IncompatibleRelease, SagaFailed
+from countermand.saga.model.errors import IncompatibleRelease, SagaFailed, TemporalUnreachable
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
 from countermand.saga.model.ids import HELD
 from countermand.saga.model.model_usage import ModelUsage
@@ -271,7 +271,7 @@ class GraphTurn(ApplicationSaga):
 
     async def _take_turn(self) -> None:
         """Start to answer the current message, and wait until it is answered or the saga is over."""
-        self._turns.admit()
+        self._turns.record_message()
         turn = self._turns.current
         self._lease.awaits_message = False
         # As in ``transaction_of``: the files of a later message count as an untrusted read too.
@@ -385,6 +385,9 @@ class GraphTurn(ApplicationSaga):
         if isinstance(error.cause, ApplicationError):
             # The run's worker is alive, but can't reach something, such as the database.
             await workflow.sleep(_FIRST_PAUSE * 2**losses)
+            if error.cause.type == TemporalUnreachable.__name__:
+                # Under a rate limit, Temporal serves heartbeats first. Fewer of them let the other requests through.
+                self._heartbeat_timeout = max(self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
         if missed_heartbeat(error) and losses > 1:
             # Two workers rarely die within one turn. If they are only slow, the next run has to get through.
             longer = min(3 * self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)
@@ -598,10 +601,8 @@ class RelayedTurnInbox:
         if turn is not None and turn.turn > self._latest.turn:
             self._latest = turn
 
-    def admit(self) -> None:
-        """Record the current message. Raises ``SagaFailed`` if it is not from the saga's user."""
-        if self.current.principal != self._saga.principal:
-            raise SagaFailed(RollbackCause(kind=CauseKind.POLICY, message="another user continued the conversation"))
+    def record_message(self) -> None:
+        """Record the current message in the audit log."""
         if self.current.principal.user is not None:
             self._saga.journal.record_message(self.current.text, by=self.current.principal.user)
 

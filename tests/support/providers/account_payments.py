@@ -24,7 +24,7 @@ class Pay(FrozenModel):
     """A payment to make."""
 
     account: int
-    amount: int = Field(ge=1)
+    amount: int = Field(ge=1, strict=True)
     currency: Annotated[str, Field(pattern="^[a-z]{3}$")] = "usd"
     note: str = ""
 

@@ -26,14 +26,18 @@ def post(entry: str) -> str:
     return entry
 
 
-@compensable(undo=lambda result: post(f"undo {result}"))
+def reverse(result: str) -> None:
+    post(f"undo {result}")
+
+
+@compensable(undo=reverse)
 @tool
 def reserve(what: str) -> str:
     """Reserve the stock of an order."""
     return post(f"reserve {what}")
 
 
-@compensable(undo=lambda result: post(f"undo {result}"))
+@compensable(undo=reverse)
 @tool
 def charge(what: str) -> str:
     """Charge for an order."""
@@ -45,7 +49,7 @@ def request_for(order: str) -> str:
 
 
 sagas = Countermand(name="shop")
-graph: Any = create_agent(Obedient(script=[]), [reserve, charge])
+graph: Any = create_agent(Obedient(script=[]), [reserve, charge])  # pyright: ignore[reportUnknownVariableType]
 
 
 async def through_wrap(order: str, user: str | None = None) -> str:

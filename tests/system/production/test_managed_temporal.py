@@ -17,7 +17,7 @@ from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.janitor import JANITOR
 from tests.support.commands import Commands
-from tests.support.own_graphs import GO, NO_REDIS, Desk
+from tests.support.own_graphs import GO, NO_REDIS, Desk, chain
 from tests.support.servers.production import managed_temporal, variables_for
 from tests.support.servers.tcp_proxy import TcpProxy
 
@@ -79,6 +79,29 @@ async def test_requests_outlast_a_rate_limit_that_the_sdk_gives_up_on(tmp_path: 
 
     assert (of_sdk, ours) == ({RPCStatusCode.RESOURCE_EXHAUSTED}, set())
     assert desk.made == desk.booked == ["room", "room"]
+
+
+async def test_chats_finish_although_their_heartbeats_alone_exceed_the_rate_limit(tmp_path: Path) -> None:
+    desk = Desk()
+    model_answers = asyncio.Event()
+
+    async def think(_state: object) -> None:
+        # By then, the heartbeats have used up the limit's allowance for bursts.
+        asyncio.get_running_loop().call_later(30, model_answers.set)
+        await model_answers.wait()
+
+    def book(_state: object) -> None:
+        desk.book("room")
+
+    async with (
+        managed_temporal(tmp_path, requests_per_second=10) as temporal,
+        application_on(temporal, tmp_path, desk) as sagas,
+    ):
+        served = sagas.serve(chain(think, book), name="desk")
+        turns = await asyncio.gather(*(sagas.chat(served).asay("go") for _ in range(6)))
+
+    assert [turn.ending for turn in turns] == ["committed"] * 6
+    assert desk.made == desk.booked == ["room"] * 6
 
 
 @contextmanager

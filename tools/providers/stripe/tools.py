@@ -7,7 +7,7 @@ from typing import Annotated
 
 import stripe
 from langchain_core.tools import tool
-from pydantic import BaseModel, Field, StringConstraints, ValidationError
+from pydantic import BaseModel, BeforeValidator, Field, StringConstraints, ValidationError
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import undo_key_of
@@ -37,10 +37,18 @@ BANK_TIMEOUT = timedelta(seconds=30)
 """The timeout of a call that waits for the card's bank."""
 
 
+def _in_whole_minor_units(given: object) -> object:
+    """Refuse an amount such as ``100.0``, by which a model may mean dollars. LangChain would read it as 100 cents."""
+    return Money.model_validate(given, strict=True) if isinstance(given, dict) else given
+
+
+ExactAmount = Annotated[Money, BeforeValidator(_in_whole_minor_units)]
+
+
 class HoldCardPayment(FrozenModel):
     """Hold an amount on a customer's card."""
 
-    amount: Money = Field(description="The amount to hold, in minor units.")
+    amount: ExactAmount = Field(description="The amount to hold, in minor units.")
     payment_method: PaymentMethod = Field(description="Stripe's id of the customer's payment method.")
     customer: CustomerId | None = Field(default=None, description="Stripe's id of the customer, for a saved method.")
     description: str = Field(default="", max_length=500, description="What the customer pays for.")
@@ -50,7 +58,7 @@ class CaptureCardPayment(FrozenModel):
     """Capture a held payment."""
 
     payment_id: PaymentId = Field(description="The payment's id, as returned by hold_card_payment.")
-    amount: Money | None = Field(default=None, description="A part of the held amount; the rest is released.")
+    amount: ExactAmount | None = Field(default=None, description="A part of the held amount; the rest is released.")
 
 
 async def release_card_payment(

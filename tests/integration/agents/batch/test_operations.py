@@ -80,7 +80,7 @@ async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_
         await first.run(file)
 
     # This shop has the same database, but a new namespace.
-    async with open_shop(settings.model_copy(update={"namespace": uuid.uuid4().hex})) as shop:
+    async with open_shop(settings.model_copy(update={"namespace": simulated_settings(tmp_path).namespace})) as shop:
         shop.batch = first.batch
         with pytest.raises(batches.LinesAlreadyExecuted, match="'a' was already executed with different content"):
             await shop.run(file | {"a": "ok other"})
@@ -162,7 +162,7 @@ def test_each_line_has_its_own_user_and_configuration(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({}, "customer: not allowed"),
+        ({}, "customer: unknown field"),
         ({"user": "{client}"}, "client: the prompt or a template needs a single value"),
         ({"user": "{customer} x"}, "user: use 1 to 64 letters"),
         ({"configurable": {"thread_id": "{customer}"}}, "'thread_id' belongs to LangGraph"),

@@ -10,7 +10,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
 
-from countermand import Countermand, KeepOpenMiddleware, Principal
+from countermand import AccessDenied, Countermand, KeepOpenMiddleware, Principal
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
@@ -36,13 +36,8 @@ def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedel
 
 
 @pytest.mark.real_temporal
-@pytest.mark.parametrize(
-    ("last", "user", "commits"),
-    [("commit_transaction:", "ada", True), ("book:car", "ada", False), ("commit_transaction:", "eve", False)],
-)
-def test_the_last_message_decides_about_all(
-    sagas: Countermand, desk: Desk, last: str, user: str, commits: bool
-) -> None:
+@pytest.mark.parametrize(("last", "commits"), [("commit_transaction:", True), ("book:car", False)])
+def test_the_last_message_decides_about_all(sagas: Countermand, desk: Desk, last: str, commits: bool) -> None:
     bank = Bank(outbox=True)
     served = serve(sagas, desk.book, *bank.tools)
     chat = sagas.chat(served, principal=Principal(user="ada"))
@@ -50,7 +45,9 @@ def test_the_last_message_decides_about_all(
         assert "Nothing is final yet" in chat.say(message).text
     assert (desk.booked, bank.log) == (["seat", "seat"], [])
 
-    turn = sagas.chat(served, session=chat.session, principal=Principal(user=user)).say(last)
+    with pytest.raises(AccessDenied):
+        sagas.chat(served, session=chat.session, principal=Principal(user="eve")).say("commit_transaction:")
+    turn = chat.say(last)
 
     ended = ("committed", [], ["mail a"], {"runs": 3}) if commits else ("compensated", [1, 0], [], {})
     assert (turn.ending, desk.cancelled, bank.log, turn.thread.values) == ended

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from pydantic import ValidationError
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import derive_key, undo_key_of
@@ -151,3 +152,9 @@ async def test_a_part_in_another_currency_is_not_captured(world: WorldUnderTest)
             a_call(), await a_capture(amount=Money(amount=5000, currency="jpy"))
         )
     assert CAPTURE not in await world.operations()
+
+
+@pytest.mark.parametrize("amount", [100.0, "100", True])
+def test_an_amount_that_is_no_integer_is_refused(amount: object) -> None:
+    with pytest.raises(ValidationError, match=r"amount\.amount\s+Input should be a valid integer"):
+        CaptureCardPayment.model_validate({"payment_id": "pi_1", "amount": {"amount": amount, "currency": "usd"}})
