@@ -143,7 +143,7 @@ def test_a_rotated_key_is_trusted_from_its_first_leaf_on(
         (["verify", "--log", "nowhere.db"], 1, "does not exist"),
         (["verify", "--keys", "nowhere.json"], 1, "no keyring at nowhere.json"),
         (["verify", "--head", "nowhere.jsonl"], 1, "nowhere.jsonl: No such file or directory"),
-        (["verify", "--log", "oracle://x"], 1, "driver is missing"),
+        (["verify", "--log", "oracle://x"], 1, "neither SQLite nor PostgreSQL"),
         (["forget", "nobody", "--salts", "nowhere.db"], 1, "does not exist"),
         (["show", "nobody"], 1, "saga 'nobody' is not in the audit log"),
         (["prove", "nobody"], 1, "saga 'nobody' is not in the audit log"),
