@@ -477,10 +477,17 @@ class _BatchFileParser:
         if user is not None and not re.fullmatch(ID_PATTERN, user):
             self._refuse(number, "user", f"use 1 to 64 letters, digits, dots, underscores or dashes, not {user!r}")
             return
-        # Masked before the id is made from them: the digest of a card number is as sensitive as the number.
+        # Masked before the id is made from it: the digest of a card number is as sensitive as the number.
         text = masked(fields.text)
         configurable = {key: _value_of(each, values) for key, each in templates.configurable.items()}
         context = {field: _value_of(each, values) for field, each in templates.context.items()}
+        for name, value in (*configurable.items(), *context.items()):
+            # Code acts on these values, so masking one would silently give it another.
+            if masked(str(value)) != str(value):
+                self._refuse(
+                    number, name, "it looks like a card number or a key, which is never stored: pass a reference"
+                )
+                return
 
         request = json.dumps([text, user, configurable, context], sort_keys=True) if templates.templates else text
         if fields.id is None:
@@ -560,12 +567,10 @@ def _filled(template: str, values: Record) -> str:
 
 
 def _value_of(template: str, values: Record) -> JsonValue:
-    """Fill a template, and mask it. One that is just a field keeps a JSON boolean or number, so false stays false."""
-    text = masked(_filled(template, values))
+    """Fill a template. One that is just a field keeps a JSON boolean or number, so that false stays false."""
     field = _PLACEHOLDER.fullmatch(template)
-    value = values[_field_name(field[1])] if field else text
-    # A number that masking has changed is a card's.
-    return value if isinstance(value, int | float) and str(value) == text else text
+    value = values[_field_name(field[1])] if field else None
+    return value if isinstance(value, int | float) else _filled(template, values)
 
 
 def _header_mismatch(row: list[str], header: list[str]) -> str:

@@ -47,6 +47,7 @@ from countermand.agents.batch.state import (
 from countermand.agents.batch.workflow import BatchWorkflow, ProgressCursor
 from countermand.agents.chat.turn_outcome import TurnOutcome
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.owners import ownership_of_session
 from countermand.saga.history.restore_markers import was_stopped
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import bounded_gather, if_found, owned_by, quoted
@@ -149,6 +150,9 @@ async def start(
         BatchConflict: The batch is running with other lines, or would have too many.
         LinesAlreadyExecuted: Corrected lines already had their effects.
     """
+    if await ownership_of_session(client, batch_id):
+        # The line "t1" would take that conversation's first turn for its own saga.
+        raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")
     while True:
         run = await _newest_run(client, batch_id)
         try:

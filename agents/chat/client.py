@@ -54,6 +54,7 @@ from countermand.agents.messages import WithdrawnEffect, WithdrawnTurns, cut_tex
 from countermand.cache.session_feed import BEGINNING, SessionFeed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.owners import ownership_of_batch
 from countermand.saga.history.restore_markers import STOPPED
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import (
@@ -126,10 +127,12 @@ async def read_session(client: Client, session: str) -> SessionInput | None:
     except ValidationError:
         # That error would quote the other workflow's input.
         raise taken from None
-    # The new turns would get the ids of those sagas, which could then no longer be revoked.
-    if began is None and await records_of(client).states_in_batch(session):
+    if began is not None:
+        return began
+    # The new turns would get ids that those sagas have, or will have.
+    if await ownership_of_batch(client, session) or await records_of(client).states_in_batch(session):
         raise taken
-    return began
+    return None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -59,18 +59,27 @@ def with_line_values(schema: type | None, filled: dict[str, object] | None, valu
     """
     if schema is None or not values:
         return filled
-    fields = dict(filled or {})
-    for name, value in values.items():
-        try:
-            fields[name] = dict(_model_of_field(schema, name)(value=value))["value"]
-        except ValidationError as error:
-            raise ValueError(f"{name} is {value!r}: {error.errors()[0]['msg']}") from None
-        except NameError as error:
-            raise ValueError(f"the types of {schema.__name__} can't be read: import {error.name} at run time") from None
+    try:
+        converted = {name: _converted(schema, name, value) for name, value in values.items()}
+    except NameError as error:
+        raise ValueError(f"the types of {schema.__name__} can't be read: import {error.name} at run time") from None
+    fields = {**converted, **(filled or {})}
     if _validates_itself(schema):
         # Its constructor would silently ignore the name of a field that has an alias.
         return TypeAdapter[object](schema).validate_python(fields, by_name=True)
     return schema(**fields)
+
+
+def _converted(schema: type, name: str, value: object) -> object:
+    """Convert a value to the type of its field, as far as the schema does not. Raises ``ValueError``."""
+    if _validates_itself(schema):
+        # Its validators, such as one that turns euros into cents, need the value as it was given.
+        is_text_field = get_type_hints(schema)[name] in (str, str | None)
+        return str(value) if is_text_field else value
+    try:
+        return dict(_model_of_field(schema, name)(value=value))["value"]
+    except ValidationError as error:
+        raise ValueError(f"{name} is {value!r}: {error.errors()[0]['msg']}") from None
 
 
 def _validates_itself(schema: type) -> bool:
@@ -80,8 +89,7 @@ def _validates_itself(schema: type) -> bool:
 @lru_cache(maxsize=256)
 def _model_of_field(schema: type, name: str) -> type[BaseModel]:
     """A model whose only field, ``value``, has the type of one field of a schema."""
-    # A validator in ``Annotated``, such as one that turns euros into cents, must run only once.
-    annotation: Any = get_type_hints(schema, include_extras=not _validates_itself(schema))[name]
+    annotation: Any = get_type_hints(schema, include_extras=True)[name]
     if get_origin(annotation) in {Required, NotRequired}:
         (annotation,) = get_args(annotation)
     config = ConfigDict(arbitrary_types_allowed=True, coerce_numbers_to_str=True)

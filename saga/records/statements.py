@@ -272,18 +272,21 @@ def matching(scope: Scope, search: SagaQuery, without: Collection[str]) -> Selec
     return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
 
 
-def lasting(scope: Scope, filters: SagaFilters, before: tuple[int, str], *, since: int) -> Select[str, str, int]:
-    """Build the query for committed and kept sagas, the most recently ended first.
+def by_end(
+    scope: Scope, filters: SagaFilters, before: tuple[int, str], *, states: Collection[SagaState], since: int
+) -> Select[str, str, int]:
+    """Build the query for sagas, the most recently ended first.
 
     Args:
         scope: The user or the tenant whose sagas are selected.
         filters: Further criteria.
         before: The end time and the id of the last saga on the previous page.
+        states: The states that they may have.
         since: The earliest end time. Both times are in microseconds since 1970.
     """
     ended, saga_id = before
     query = select(RecordRow.saga, RecordRow.execution, RecordRow.decided).where(
-        RecordRow.state.in_(LASTING),
+        RecordRow.state.in_(states),
         RecordRow.decided.between(since, ended),
         # Ids order the sagas that ended at the same time.
         or_(RecordRow.decided < ended, RecordRow.saga < saga_id),

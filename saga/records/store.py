@@ -212,15 +212,22 @@ class SagaRecordStore(ClosedSagaStore):
         """Return a page of a user's or a tenant's sagas. The saga ids in ``without`` are skipped."""
         return await self._list_items(client, statements.matching(scope, search, without))
 
-    async def lasting(
-        self, scope: Scope, filters: SagaFilters, ended: datetime, saga_id: str, *, limit: int
+    async def by_end(
+        self,
+        scope: Scope,
+        filters: SagaFilters,
+        ended: datetime,
+        saga_id: str,
+        *,
+        states: Collection[SagaState],
+        limit: int,
     ) -> list[EndedSaga]:
-        """Return a page of committed and kept sagas, the most recently ended first.
+        """Return a page of the sagas in these states, the most recently ended first.
 
         ``ended`` and ``saga_id`` are those of the last saga on the previous page.
         """
         before = (microseconds(ended), saga_id)
-        query = statements.lasting(scope, filters, before, since=self._expiry_cutoff())
+        query = statements.by_end(scope, filters, before, states=states, since=self._expiry_cutoff())
         rows = await self._rows(query.limit(limit))
         return [EndedSaga(row.saga, row.execution, EPOCH + timedelta(microseconds=row.decided)) for row in rows]
 

@@ -38,7 +38,7 @@ from countermand.saga.revocation.job import (
     page_id,
 )
 from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
-from countermand.saga.revocation.recent_sagas import newest_unfinished, wait_for_records
+from countermand.saga.revocation.recent_sagas import order_under_way, wait_for_records
 from countermand.saga.revocation.selection import (
     SelectedSaga,
     Selection,
@@ -221,18 +221,18 @@ async def _check_for_conflicts(client: Client, saga: SelectedSaga) -> None:
 async def start_preview(client: Client, selection: Selection, *, actor: str, scope: Scope) -> str:
     """Start the preview of a selection, and return the id of its job. Raises ``NotRevocable`` if it has no saga."""
     selection = await resolved(client, selection.within(scope), scope)
-    why_empty = f"no committed saga is left to revoke ({selection})"
     if not selection.last:
         await wait_for_records(client, selection)
-    elif unfinished := await newest_unfinished(client, selection):
-        selection = selection.model_copy(update={"since": unfinished.started})
-        why_empty = f"the last order, {unfinished.id}, is still under way or needs attention, so nothing was undone"
+    elif saga_id := await order_under_way(client, selection):
+        raise _unfinished(saga_id)
 
     cursor = SelectionCursor()
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
+    if newest.unfinished:
+        raise _unfinished(newest.unfinished)
     if not newest.sagas:
-        raise NotRevocable(why_empty)
+        raise NotRevocable(f"no committed saga is left to revoke ({selection})")
 
     owner = scope.user if isinstance(scope, Principal) else None
     status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)
@@ -240,6 +240,13 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
     # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
     return status.id
+
+
+def _unfinished(saga_id: str) -> NotRevocable:
+    return NotRevocable(
+        f"the order {saga_id} is still under way or needs attention, so nothing was undone: "
+        "wait for it, or name the order to undo"
+    )
 
 
 async def preview_revoke(

@@ -10,20 +10,18 @@ the one before::
 
 Until a saga is recorded, its own workflow or that retry is running, so a list of running workflows finds it.
 
-If the hotel's saga is still open, or needs attention, the flight is not the last order either. So ``last`` never
-reaches back past such a saga.
+If the hotel's saga is still open, the flight may not be the last order either. So ``last`` is then refused.
 """
 
 import asyncio
 import uuid
 from contextlib import suppress
-from datetime import datetime, timedelta
-from itertools import compress
-from typing import NamedTuple
+from datetime import timedelta
 
 from temporalio.client import Client, WorkflowExecution, WorkflowFailureError
 
-from countermand.saga.history.runs import APPLICATION_WORKFLOWS, all_steps
+from countermand.saga.history.owners import ownership_of_saga
+from countermand.saga.history.runs import APPLICATION_WORKFLOWS
 from countermand.saga.history.temporal_queries import (
     SAGA_STATE,
     StoredData,
@@ -36,23 +34,19 @@ from countermand.saga.history.temporal_queries import (
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.ids import AUDIT, BATCH_QUEUE, JOB
-from countermand.saga.model.reports import UNFINISHED, SagaState
-from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject
-from countermand.saga.records.search import SagaFilters, SagaQuery, contents_of
+from countermand.saga.model.reports import UNFINISHED
+from countermand.saga.model.types import EffectKind, JsonObject
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.saga.recovery.undo_saga import NotRevocable, tools_for
 from countermand.saga.revocation.selection import Selection
+
+_CLOSE_WITH_THEIR_RECORDS = {*APPLICATION_WORKFLOWS, RETRY_ACTIVITY}
+"""The workflows that end once their saga is recorded. A user's own workflow may run on for days."""
 
 # In seconds.
 _LAST_ORDER_TIMEOUT = 60
 _RECORDS_TIMEOUT = 10
 _POLL_INTERVAL = 0.2
-
-
-class UnfinishedSaga(NamedTuple):
-    """A saga that may have an effect, and has neither committed nor been undone."""
-
-    started: datetime
-    id: str
 
 
 async def wait_for_records(client: Client, selection: Selection) -> None:
@@ -61,45 +55,38 @@ async def wait_for_records(client: Client, selection: Selection) -> None:
         await asyncio.wait_for(_wait_for_listed(client, selection), _RECORDS_TIMEOUT)
 
 
-async def newest_unfinished(client: Client, selection: Selection) -> UnfinishedSaga | None:
-    """Wait until all committed sagas of a selection are recorded, and return its newest saga that is unfinished.
+async def order_under_way(client: Client, selection: Selection) -> str | None:
+    """Wait until all sagas of a selection that have ended are recorded, and return the id of an order that has not.
 
     Raises:
         NotRevocable: The wait takes too long.
     """
-    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
-
-    running = await _running_once_recorded(client, selection)
-    search = SagaQuery.model_validate(selection.model_dump(include=set(SagaFilters.model_fields)))
-    matches = await bounded_gather(lambda run: _matches_with_effect(client, run, search), running)
-    found = [UnfinishedSaga(run.start_time, run.id) for run in compress(running, matches)]
-    for state in (SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION):
-        in_state = search.model_copy(update={"state": state, "limit": 1})
-        recorded = await records_of(client).search(client, selection.scope, in_state)
-        found += [UnfinishedSaga(item.started, item.id) for item in recorded]
-    return max(found, default=None)
+    for run in await _unfinished_once_recorded(client, selection):
+        if await _has_same_origin(client, run, selection) and await _is_ordering(client, run.id):
+            return run.id
+    return None
 
 
-async def _matches_with_effect(client: Client, run: WorkflowExecution, search: SagaQuery) -> bool:
-    """Whether a running saga may have an effect, and its record would match a search."""
-    tools = await tools_for(client, run.id)
-    steps = [step for step in await all_steps(client, run.id) if step.outcome is not CallOutcome.REFUSED]
-    writes = [step for step in steps if tools.named(step.tool).effect is not EffectKind.READ]
-    if not writes:
-        # Such a turn may be the very message that asks for the undo.
+async def _has_same_origin(client: Client, run: WorkflowExecution, selection: Selection) -> bool:
+    """Whether a saga has a selection's starter and thread. What it will have called is not known yet."""
+    ownership = await ownership_of_saga(client, run.id)
+    if ownership is None or selection.started_by not in {None, ownership.started_by.user}:
         return False
-    call = writes[0].call
-    start = await read_start_input(client, run.id, JsonObject)
-    labels = {
-        "starter": (call.started_by or call.principal).user or "",
-        "thread": call.session or str(start.get("thread", "")),
-        "queue": run.task_queue.removesuffix(BATCH_QUEUE),
-    }
-    contents = contents_of(run.id, SagaState.OPEN, writes, tools, labels=labels)
-    return contents.terms.issuperset(search.terms) and search.covers(run.start_time, run.id)
+    start = await read_start_input(client, run.id, JsonObject) if run.workflow_type in APPLICATION_WORKFLOWS else {}
+    return selection.thread in (None, start.get("session"), start.get("thread"))
 
 
-async def _running_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:
+async def _is_ordering(client: Client, saga_id: str) -> bool:
+    """Whether a saga is unfinished, and has asked for an effect. One that has not may be the request for the undo."""
+    saga = await read_saga(client, saga_id)
+    if saga.state not in UNFINISHED:
+        return False
+    tools = await tools_for(client, saga_id)
+    has_written = any(tools.named(step.tool).effect is not EffectKind.READ for step in saga.steps)
+    return has_written or bool(saga.approvals)
+
+
+async def _unfinished_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:
     """As ``_wait_for_listed``, however far Temporal's lists lag."""
     try:
         async with asyncio.timeout(_LAST_ORDER_TIMEOUT):
@@ -127,8 +114,10 @@ async def _wait_until_lists_are_current(client: Client) -> None:
 
 async def _wait_for_listed(client: Client, selection: Selection) -> list[WorkflowExecution]:
     """Wait for the records of the listed sagas that have ended, and return those that have not."""
-    kinds = ", ".join(map(quoted, sorted({*APPLICATION_WORKFLOWS, RETRY_ACTIVITY})))
-    query = f"ExecutionStatus = 'Running' AND WorkflowType IN ({kinds}) AND {owner_query(selection.scope)}"
+    kinds = ", ".join(map(quoted, sorted(_CLOSE_WITH_THEIR_RECORDS)))
+    # An open saga may also have been terminated, or be in a user's own workflow.
+    may_be_unrecorded = f"SagaState = 'open' OR (ExecutionStatus = 'Running' AND WorkflowType IN ({kinds}))"
+    query = f"({may_be_unrecorded}) AND {owner_query(selection.scope)}"
     if selection.task_queue:
         query += f" AND TaskQueue IN ({quoted(selection.task_queue)}, {quoted(selection.task_queue + BATCH_QUEUE)})"
     listed = [run async for run in client.list_workflows(query)]
@@ -142,7 +131,8 @@ async def _wait_if_ended(client: Client, listed: WorkflowExecution) -> bool:
     run = await if_found(client.get_workflow_handle(listed.id).describe())
     if run is not None and run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
         return False
-    await _wait_until_closed(client, listed.id)
+    if listed.workflow_type in _CLOSE_WITH_THEIR_RECORDS:
+        await _wait_until_closed(client, listed.id)
     await _wait_until_closed(client, f"{AUDIT}{listed.id}")
     return True
 

@@ -17,6 +17,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
+from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
 from countermand.saga.model.toolset import tools_of
@@ -29,6 +30,8 @@ CHOOSE = "countermand.choose_sagas"
 _PAGE_SAGAS = 50
 _PAGE_STEPS = 500
 """A page ends with the saga that reaches either number, so that it fits into a payload."""
+
+_UNRESOLVED = {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
 
 _CALL_BYTES = 200
 _MOST_REFERENCES = 20
@@ -145,10 +148,14 @@ class SelectedSaga(FrozenModel):
 
 
 class SelectionPage(FrozenModel):
-    """Some chosen sagas. ``next`` is None after the last page."""
+    """Some chosen sagas. ``next`` is None after the last page.
+
+    With ``last``, the search ends at a saga that is being undone or needs attention. ``unfinished`` is then its id.
+    """
 
     sagas: tuple[SelectedSaga, ...]
     next: SelectionCursor | None
+    unfinished: str = ""
 
 
 async def resolved(client: Client, selection: Selection, scope: Scope) -> Selection:
@@ -186,7 +193,10 @@ async def read_page(client: Client, selection: Selection, cursor: SelectionCurso
     """Read up to ``limit`` sagas. Raises ``AuditError`` if a record was edited."""
     from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
 
-    rows = await records_of(client).lasting(selection.scope, selection, cursor.ended, cursor.saga, limit=limit)
+    states = {*LASTING, *_UNRESOLVED} if selection.last else LASTING
+    rows = await records_of(client).by_end(
+        selection.scope, selection, cursor.ended, cursor.saga, states=states, limit=limit
+    )
     if not rows:
         return SelectionPage(sagas=(), next=None)
 
@@ -197,6 +207,8 @@ async def read_page(client: Client, selection: Selection, cursor: SelectionCurso
         last_read = row
         # The record may have been deleted since it was listed.
         if record := await read_closed(client, row.saga, row.execution):
+            if selection.last and record.state in _UNRESOLVED:
+                return SelectionPage(sagas=(), next=None, unfinished=record.id)
             sagas.append(selected_saga(client, record))
             steps += len(record.steps)
         if steps >= _PAGE_STEPS:

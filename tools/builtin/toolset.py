@@ -12,7 +12,7 @@ from temporalio import activity
 
 from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.reports import Residual, SagaReport, SagaState
+from countermand.saga.model.reports import UNFINISHED, Residual, SagaReport, SagaState
 from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
@@ -20,6 +20,7 @@ from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, P
 from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
+from countermand.saga.recovery.saga_reader import read_state
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
@@ -119,7 +120,9 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
             # This saga is cancelled already. One that this step is revoking is not skipped, or a retry of the step
             # would cancel a second saga.
             continue
-        if await revocable(activity.client(), saga_id):
+        # An order that is unresolved is still the latest one. Its revocation is then refused.
+        is_unresolved = await read_state(activity.client(), saga_id) in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
+        if is_unresolved or await revocable(activity.client(), saga_id):
             return saga_id
     return None
 

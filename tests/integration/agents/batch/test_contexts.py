@@ -66,6 +66,7 @@ def test_values_get_the_types_of_their_fields(sagas: Countermand, desk: Desk, sc
     ("schema", "templates", "last", "error"),
     [
         (AsTypedDict, TEMPLATES, {"entitled": "perhaps"}, "lines:3: context: may_book is 'perhaps'"),
+        (AsDataclass, TEMPLATES, {"account": 4242424242424242}, "lines:3: id: it looks like a card number"),
         (AsModel, TEMPLATES, {"account": "too long"}, "lines:3: context: AsModel: account"),
         (AsDataclass, {"may_book": "{entitled}"}, {}, "lines:1: context: .*missing .*'account'"),
     ],

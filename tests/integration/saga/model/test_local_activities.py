@@ -19,7 +19,7 @@ from temporalio.worker import Worker
 from countermand import Countermand, SagaState, Toolset, compensable
 from countermand.saga.locks.service import LAST_TABLE, REQUEST_LOCKS
 from countermand.saga.model.local_activities import attempt_timeout, run_local_activity
-from tests.support.own_graphs import Scripted, simulated_settings
+from tests.support.own_graphs import REAL_TEMPORAL, Scripted, simulated_settings
 from tests.support.temporal.workflow_run import WorkflowRun
 
 MOMENT = timedelta(milliseconds=10)
@@ -49,6 +49,7 @@ class HangingWorkflow:
 @pytest.fixture
 def scheduled(monkeypatch: pytest.MonkeyPatch) -> list[ScheduleLocalActivity]:
     """The local activities that reach the simulated server."""
+    monkeypatch.delenv(REAL_TEMPORAL, raising=False)
     commands: list[ScheduleLocalActivity] = []
     schedule = WorkflowRun._schedule_local_activity  # pyright: ignore[reportPrivateUsage]
 

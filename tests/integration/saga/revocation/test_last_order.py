@@ -6,23 +6,24 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 
-from countermand import Countermand, Principal, SagaRolledBack, Selection
+from countermand import Countermand, Policy, Principal, SagaRolledBack, Selection
+from countermand.agents import revoke_transaction
 from countermand.operations import NotRevocable
-from tests.support.own_graphs import Desk, chain, simulated_settings
+from tests.support.own_graphs import Desk, Obedient, chain, simulated_settings
 
 
-@pytest.mark.parametrize("unfinished", ["paused", "lost"])
+@pytest.mark.parametrize("unfinished", ["paused", "lost", "unapproved"])
 @pytest.mark.parametrize(
     ("orders", "thread", "stays"),
     [
         ("ada:flight ada:unfinished", None, True),
         ("ada:flight ada:unfinished", "unfinished", True),
         ("ada:flight ada:unfinished", "flight", False),
-        ("ada:unfinished ada:flight", None, False),
         ("ada:flight bob:unfinished", None, False),
     ],
 )
@@ -41,7 +42,9 @@ def test_it_does_not_reach_past_an_unfinished_order_of_its_selection(
         for order in orders.split():
             user, what = order.split(":")
             config: Any = {"configurable": {"thread_id": what}}
-            agent = sagas.wrap(chain(book, checkpointer=InMemorySaver()), principal=Principal(user=user))
+            needs_approval = what == "unfinished" and unfinished == "unapproved"
+            policy = Policy(approvals={"book": "always" if needs_approval else "never"})
+            agent = sagas.wrap(chain(book, checkpointer=InMemorySaver()), principal=Principal(user=user), policy=policy)
             with suppress(SagaRolledBack):
                 agent.invoke({"messages": [what]}, config)
 
@@ -50,3 +53,24 @@ def test_it_does_not_reach_past_an_unfinished_order_of_its_selection(
             sagas.confirm_revoke(preview.id, by="ada", reason="undo that", scope=ada)
 
     assert ("flight" in desk.booked) == stays
+
+
+def test_an_earlier_order_that_needs_attention_is_no_obstacle(sagas: Countermand, desk: Desk) -> None:
+    user = Principal(user=uuid.uuid4().hex)
+    for what in ("lost", "flight"):
+        with suppress(SagaRolledBack), sagas.transaction(principal=user):
+            desk.book(what)
+
+    preview = sagas.preview_revoke(Selection(last=True), by="web", scope=user)
+
+    assert [saga.summary for saga in preview.sagas] == ["Book: flight"]
+
+
+def test_the_models_tool_does_not_reach_past_an_order_that_needs_attention(desk: Desk, tmp_path: Path) -> None:
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
+        agent: Any = create_agent(Obedient(script=()), [desk.book, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
+        chat = sagas.chat(sagas.serve(agent, name="desk"))
+        for message in ("book:flight", "book:lost", "revoke_transaction:"):
+            chat.say(message)
+
+    assert desk.booked == ["flight"]

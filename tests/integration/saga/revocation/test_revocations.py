@@ -38,7 +38,7 @@ from countermand.saga.revocation.client import RevocationReport, read_status, re
 from countermand.saga.revocation.job import JobPhase
 from countermand.saga.revocation.preview import ExpectedOutcome
 from countermand.tools.adapters.saga_tool import SagaTool
-from tests.support.own_graphs import GO, Desk, asks, says, simulated_settings
+from tests.support.own_graphs import GO, REAL_TEMPORAL, Desk, asks, says, simulated_settings
 from tests.support.tracker import Issue, Tracker
 
 
@@ -193,7 +193,9 @@ def test_a_saga_that_is_named_by_its_id_has_to_be_in_the_scope(team: Team, scope
     assert team.titles[0] == "first"
 
 
-def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path) -> None:
+def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A real server counts the workers of one process as one.
+    monkeypatch.delenv(REAL_TEMPORAL, raising=False)
     labels = {number: {"label": "new"} for number in range(12)}
     all_are_writing = threading.Barrier(len(labels), timeout=8)
 

@@ -163,8 +163,8 @@ async def waiting_turn(agency: Agency) -> Order:
     return await with_question(agency, ticket.saga_id)
 
 
-async def start_line(agency: Agency, text: str) -> str:
-    batch = uuid.uuid4().hex
+async def start_line(agency: Agency, text: str, name: str = "") -> str:
+    batch = name or uuid.uuid4().hex
     lines = [BatchLine(number=1, id="fee", text=text, user=ACTED_FOR.user.name)]
     settings = BatchSettings(graph=agency.site.template.graph, principal=OWNER.user.principal)
     queue = batches.queue_of_batches(agency.sagas.task_queue)
@@ -438,6 +438,13 @@ async def test_of_several_first_messages_at_once_only_one_users_is_accepted(agen
 
 
 async def test_a_conversation_cannot_take_the_name_of_a_run_or_a_batch(agency: Agency) -> None:
-    for order in (await run(agency), await line(agency)):
+    for order in (await run(agency), await waiting_line(agency)):
         with pytest.raises(CountermandError, match="is taken: choose another"):
             await say(agency, order, Caller.OTHER_TENANT)
+
+
+async def test_a_batch_cannot_take_the_name_of_a_conversation(agency: Agency) -> None:
+    conversation = (await turn(agency)).parent
+
+    with pytest.raises(CountermandError, match="is the name of a conversation"):
+        await start_line(agency, "hello", conversation)
