@@ -142,7 +142,9 @@ async def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Counterma
     with sagas.transaction(principal=principal) as saga:
         _book(sagas, "acme", "seat_by_config:1A")
 
-    report = await sagas.arevoke(saga.id, by="grace", reason="booked twice", scope=principal or TenantScope())
+    report = await sagas.arevoke(
+        saga.id, by="grace", reason="booked twice", scope=TenantScope(tenant=(principal or Principal()).tenant)
+    )
     # The application's exit would wait for its retries.
     client = await sagas.client()
     async for running in client.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND ExecutionStatus = 'Running'"):
