@@ -115,4 +115,6 @@ def test_the_wheel_does_not_contain_or_name_the_demo(wheels: dict[str, Path]) ->
     with ZipFile(wheels["sdist"]) as archive:
         code = [name for name in archive.namelist() if name.endswith((".py", ".pyi", "/entry_points.txt"))]
 
-        assert [name for name in code if "demo" in name or b"order_desk" in archive.read(name)] == []
+        assert [name for name in code if b"order_desk" in archive.read(name)] == []
+        # That module has only the interface of the demo's entry point.
+        assert [name for name in code if "demo" in name] == ["countermand/tools/demo.py"]

@@ -39,7 +39,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "saga", "show", HOSTILE
         yield "saga", "revoke", HOSTILE, *more
         yield "saga", "resolve", HOSTILE, "1", "--give-up", "--reason", HOSTILE, *more
-        yield "batch", "run", str(folder / "batch.jsonl"), "--batch", name, "--model", model, *more
+        yield "batch", "run", str(folder / "batch.jsonl"), "--batch", f"{name}-batch", "--model", model, *more
         yield "batch", "status", HOSTILE, *more
         yield "approvals", "grant", HOSTILE, "--by", "me", *more
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
@@ -49,7 +49,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
     yield "replay", "record", HOSTILE
     yield "replay", "run", HOSTILE
     for form in ("json", "html", "csv"):
-        yield "batch", "report", name, "--format", form
+        yield "batch", "report", f"{name}-batch", "--format", form
     yield (HOSTILE,)
 
 
@@ -57,7 +57,7 @@ def may_show_it(name: str) -> Iterator[Words]:
     """Commands whose output may contain the text."""
     for more in ((), ("--json",)):
         for command in ("pause", "resume", "cancel"):
-            yield "batch", command, name, *more
+            yield "batch", command, f"{name}-batch", *more
         yield "saga", "list", *more
         yield "approvals", "list", *more
         yield "audit", "show", f"{name}/t1", *more
