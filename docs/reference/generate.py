@@ -11,7 +11,6 @@ from tests.support.public_types import OPAQUE, unexported_types
 PACKAGES = (
     "countermand",
     *(f"countermand.{name}" for name in ("saga", "tools", "agents", "cache", "testing", "operations", "telemetry")),
-    *(f"countermand.tools.{name}" for name in ("sql", "files")),
     *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
 )
 
