@@ -1,7 +1,7 @@
-"""The one seam between the commands and the demo, which is a package of its own.
+"""The interface between the commands and the demo, which is a package of its own.
 
-Its entry point names a ``Demo``. If no application is named, commands answer with its graph, and ``chat`` and the page
-show its example sentences and its faults.
+Its entry point names a ``DemoApplication``. If no application is named, commands answer with its graph, and
+``chat`` and the page show its example sentences and its faults.
 """
 
 from collections.abc import Callable, Mapping
@@ -72,7 +72,7 @@ class Simulator(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Demo:
+class DemoApplication:
     """What the demo adds to the commands. An application needs none of it.
 
     Attributes:

@@ -8,7 +8,7 @@ from pathlib import Path
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.toolset import Toolset
 from countermand.tools.builtin.toolset import BUILTIN
-from countermand.tools.demo import Demo
+from countermand.tools.demo import DemoApplication
 
 APP_VARIABLE = "COUNTERMAND_APP"
 
@@ -34,7 +34,7 @@ def load_tools(app: str = "") -> Toolset:
     return Toolset(BUILTIN, toolset, *toolset.declared)
 
 
-def load_demo(app: str = "") -> Demo | None:
+def load_demo(app: str = "") -> DemoApplication | None:
     """Import the demo; None if it is not installed, or if ``app`` names an application in its place."""
     if app not in {"", NO_APP}:
         return None
@@ -61,7 +61,7 @@ def may_have_toolset(app: str) -> bool:
 
 
 def _toolset_of(named: object) -> Toolset | None:
-    # A ``Countermand`` and a ``Demo`` have their toolset in ``tools``.
+    # A ``Countermand`` and a ``DemoApplication`` have their toolset in ``tools``.
     toolset = getattr(named, "tools", None)
     return toolset if isinstance(toolset, Toolset) else None
 

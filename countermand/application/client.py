@@ -45,7 +45,7 @@ from countermand.saga.client.loop_bridge import AsyncCaller, SyncCaller, Waiting
 from countermand.saga.history.owners import may_read_saga
 from countermand.saga.history.runs import all_steps
 from countermand.saga.history.temporal_queries import unreachable_means
-from countermand.saga.model.access import DEFAULT_TENANT, UNSCOPED, Scope, TenantScope, Unscoped, check_scope
+from countermand.saga.model.access import DEFAULT_TENANT, UNSET_SCOPE, Scope, TenantScope, UnsetScope, check_scope
 from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -251,7 +251,7 @@ class Countermand:
     @overload
     def report(self, graph: AnyGraph, /, config: RunnableConfig, *, scope: Scope = ...) -> SagaReport | None: ...
     def report(
-        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | Unscoped = UNSCOPED
+        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | UnsetScope = UNSET_SCOPE
     ) -> SagaReport | None:
         """Return the report of a run, of a saga, or of a thread's last run; None if that run had no step.
 
@@ -288,7 +288,7 @@ class Countermand:
     @overload
     async def areport(self, graph: AnyGraph, /, config: RunnableConfig, *, scope: Scope = ...) -> SagaReport | None: ...
     async def areport(
-        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | Unscoped = UNSCOPED
+        self, source: object, /, config: RunnableConfig | None = None, *, scope: Scope | UnsetScope = UNSET_SCOPE
     ) -> SagaReport | None:
         """Like ``report``. It reads a thread with the checkpointer's async methods.
 
@@ -571,7 +571,7 @@ class Countermand:
             )
 
     async def apreview_revoke(
-        self, selection: "Selection", *, by: str, scope: Scope | Unscoped = UNSCOPED
+        self, selection: "Selection", *, by: str, scope: Scope | UnsetScope = UNSET_SCOPE
     ) -> "RevocationReport":
         """Show what revoking some of this application's sagas would do. Nothing changes until ``confirm_revoke``.
 
@@ -601,7 +601,7 @@ class Countermand:
             return await preview_revoke(await self.client(), own, actor=_actor(by, scope), scope=scope)
 
     async def aconfirm_revoke(
-        self, preview_id: str, *, by: str, reason: str, scope: Scope | Unscoped = UNSCOPED
+        self, preview_id: str, *, by: str, reason: str, scope: Scope | UnsetScope = UNSET_SCOPE
     ) -> "RevocationReport":
         """Revoke those sagas of a preview that can be undone, and wait for the report. A repeat undoes nothing more.
 
@@ -692,14 +692,14 @@ class Countermand:
         transaction.recorder = RunRecorder() if self.settings.record_runs else None
         return transaction
 
-    async def _report_of_saga(self, saga_id: str, scope: Scope | Unscoped) -> SagaReport:
+    async def _report_of_saga(self, saga_id: str, scope: Scope | UnsetScope) -> SagaReport:
         client = await self.client()
         with unreachable_means("Try again"):
             await _check_may_read(client, saga_id, scope)
             return await report_of_run(client, saga_id)
 
     async def _report_of_thread(
-        self, thread: GraphThread | None, scope: Scope | Unscoped, caller: WaitingCaller
+        self, thread: GraphThread | None, scope: Scope | UnsetScope, caller: WaitingCaller
     ) -> SagaReport | None:
         if thread is None:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
@@ -740,18 +740,21 @@ class Countermand:
         return engine
 
 
-async def _check_may_read(client: Client, saga_id: str, scope: Scope | Unscoped) -> None:
+async def _check_may_read(client: Client, saga_id: str, scope: Scope | UnsetScope) -> None:
     """Raise ``SagaNotFound`` for a saga outside a scope, in the same words as for one that does not exist."""
-    if scope is UNSCOPED:
+    if scope is UNSET_SCOPE:
         return
     check_scope(scope)
     if not await may_read_saga(client, saga_id, scope):
         raise SagaNotFound(f"saga {saga_id!r} does not exist for {scope}")
 
 
-def _scope_of_revocation(given: Scope | Unscoped, by: str, selection: "Selection") -> Scope:
-    """Check a ``scope`` argument, or choose its default. Nobody is by default the operator of their own account."""
-    if given is UNSCOPED:
+def _scope_of_revocation(given: Scope | UnsetScope, by: str, selection: "Selection") -> Scope:
+    """Check a ``scope`` argument, or choose its default.
+
+    If ``by`` is the selection's user, the default is that user's scope. Otherwise it is the selection's whole tenant.
+    """
+    if given is UNSET_SCOPE:
         return selection.scope if selection.user == by else TenantScope(tenant=selection.tenant)
     check_scope(given)
     return given

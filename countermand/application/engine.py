@@ -246,7 +246,7 @@ class ApplicationEngine(TransactionEngine):
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                # A dedicated worker is not a short script.
+                # Only a short script stays for the rollbacks of dead processes. A dedicated worker exits at once.
                 if not self._worker_options.is_worker and self._is_connected():
                     await self._finish_others(self._client.result())
         self._stop.set()

@@ -17,7 +17,7 @@ from countermand.cache.values import (
     SessionFact,
     SessionFacts,
 )
-from countermand.saga.history.owners import may_read_saga
+from countermand.saga.history.owners import SESSION_TYPE, may_read_saga
 from countermand.saga.history.temporal_queries import if_found, owner_query
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.masking import masked
@@ -70,7 +70,7 @@ class TemporalSessionReader:
 
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
-        query = f"WorkflowType = 'ChatSession' AND {owner_query(self._scope)}"
+        query = f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(self._scope)}"
         ids = [run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]
         # A session that has continued as new is listed once for each run.
         return tuple(dict.fromkeys(ids))

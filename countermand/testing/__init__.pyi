@@ -13,6 +13,6 @@ from countermand.testing.isolation import isolated as isolated
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.servers import until as until
-from countermand.tools.demo import Demo as Demo
+from countermand.tools.demo import DemoApplication as DemoApplication
 from countermand.tools.demo import FaultSwitch as FaultSwitch
 from countermand.tools.demo import SimulatorState as SimulatorState

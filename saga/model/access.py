@@ -37,17 +37,17 @@ class TenantScope(FrozenModel):
     tenant: str = Field(default="default", pattern=ID_PATTERN)
 
 
-class Unscoped(Enum):
+class UnsetScope(Enum):
     """The default of a ``scope`` argument. It is not None, since a lookup of the signed-in user may return that.
 
     Attributes:
-        UNSCOPED: The application makes the request for itself.
+        UNSET_SCOPE: The caller has passed no scope. Each method documents its default.
     """
 
-    UNSCOPED = auto()
+    UNSET_SCOPE = auto()
 
 
-UNSCOPED: Final = Unscoped.UNSCOPED
+UNSET_SCOPE: Final = UnsetScope.UNSET_SCOPE
 DEFAULT_TENANT = TenantScope()
 
 Scope = Principal | TenantScope
@@ -75,7 +75,7 @@ class Ownership:
         if isinstance(scope, TenantScope):
             return scope.tenant == self.acts_for.tenant
         if scope.user is None:
-            # A batch that nobody has signed is not every anonymous visitor's.
+            # A batch may be started without a user. Anonymous requests must not control its lines for named users.
             return scope == self.started_by == self.acts_for
         return scope == self.started_by
 

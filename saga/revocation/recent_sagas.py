@@ -77,7 +77,10 @@ async def _has_same_origin(client: Client, run: WorkflowExecution, selection: Se
 
 
 async def _is_ordering(client: Client, saga_id: str) -> bool:
-    """Whether a saga is unfinished, and has asked for an effect. One that has not may be the request for the undo."""
+    """Whether a saga is unfinished, and has made a write or waits for an approval.
+
+    A saga with only reads does not count, because it may be the very turn in which the user asks for the undo.
+    """
     saga = await read_saga(client, saga_id)
     if saga.state not in UNFINISHED:
         return False
@@ -87,7 +90,7 @@ async def _is_ordering(client: Client, saga_id: str) -> bool:
 
 
 async def _unfinished_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:
-    """As ``_wait_for_listed``, however far Temporal's lists lag."""
+    """Like ``_wait_for_listed``, but first wait for Temporal's lists to catch up."""
     try:
         async with asyncio.timeout(_LAST_ORDER_TIMEOUT):
             await _wait_until_lists_are_current(client)

@@ -51,7 +51,7 @@ PUBLIC = {
     """,
     "countermand.testing": """
         CheckFailed FaultSwitch InjectedFault OfflineModel ScriptCall ScriptExpectation ScriptStep ScriptedModel
-        Demo SimulatorState acheck check isolated load_model simulator_url temporal_local
+        DemoApplication SimulatorState acheck check isolated load_model simulator_url temporal_local
         temporal_skipping until
     """,
 }
@@ -63,7 +63,7 @@ UNEXPORTED = """
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
-    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga Unscoped
+    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

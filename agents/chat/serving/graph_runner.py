@@ -499,7 +499,7 @@ class _ServedGraphRun:
 
     async def _is_current(self) -> bool:
         """Ask Temporal whether it still counts this run's activity as running."""
-        # This does not outlast a rate limit, which the heartbeats of waiting runs may be using up.
+        # The timeout ends this run under a rate limit. If it kept waiting, its heartbeats could use that limit up.
         with unreachable_means("Another run continues the turn"):
             description = await self._saga.describe(rpc_timeout=_DESCRIBE_TIMEOUT)
         pending = description.raw_description.pending_activities

@@ -31,7 +31,7 @@ from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
-from countermand.tools.demo import Demo, Simulator
+from countermand.tools.demo import DemoApplication, Simulator
 from countermand.tools.loading import APP_VARIABLE, load_demo, load_tools
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ class SelectedGraph:
     tools: Toolset
     graph: ServedGraph
     start: Callable[[], None] = field(default=lambda: None)
-    demo: Demo | None = None
+    demo: DemoApplication | None = None
 
     @property
     def task_queue(self) -> str:

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from countermand import Toolset
-from countermand.testing import Demo
+from countermand.testing import DemoApplication
 from order_desk import cloud, dns, inventory, mail, payments, support
 from order_desk.client import configured_providers
 from order_desk.simulator import WorldSimulator
@@ -36,4 +36,4 @@ DEMO = Toolset(
     lifespan=configured_providers,
 )
 
-ORDER_DESK = Demo(tools=DEMO, graph="order_desk.agents:desk", simulator=WorldSimulator, stub=make_stub)
+ORDER_DESK = DemoApplication(tools=DEMO, graph="order_desk.agents:desk", simulator=WorldSimulator, stub=make_stub)
