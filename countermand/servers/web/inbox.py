@@ -5,7 +5,7 @@ from datetime import timedelta
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.saga.history.owners import ownership_of_saga
+from countermand.saga.history.owners import SESSION_TYPE, ownership_of_saga
 from countermand.saga.history.temporal_queries import bounded_gather, if_found, owner_query, read_start_input
 from countermand.saga.model.access import Scope
 from countermand.saga.model.ids import saga_id_of
@@ -73,7 +73,7 @@ async def residuals(client: Client, scope: Scope, topic: TopicState) -> None:
 
 async def conversations(client: Client, scope: Scope, topic: TopicState) -> None:
     """Publish the newest conversations, each with its first message."""
-    query = f"WorkflowType = 'ChatSession' AND {owner_query(scope)}"
+    query = f"WorkflowType = '{SESSION_TYPE}' AND {owner_query(scope)}"
     started = {run.id: run.start_time async for run in client.list_workflows(query, limit=_RECENT_CONVERSATIONS)}
 
     async def describe(session: str) -> JsonValue:

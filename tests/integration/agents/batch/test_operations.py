@@ -80,7 +80,8 @@ async def test_lines_are_remembered_when_temporal_has_forgotten_their_batch(tmp_
         await first.run(file)
 
     # This shop has the same database, but a new namespace.
-    async with open_shop(settings.model_copy(update={"namespace": simulated_settings(tmp_path).namespace})) as shop:
+    namespace = simulated_settings(tmp_path / "other").namespace
+    async with open_shop(settings.model_copy(update={"namespace": namespace})) as shop:
         shop.batch = first.batch
         with pytest.raises(batches.LinesAlreadyExecuted, match="'a' was already executed with different content"):
             await shop.run(file | {"a": "ok other"})

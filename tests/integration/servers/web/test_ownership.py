@@ -163,17 +163,17 @@ async def waiting_turn(agency: Agency) -> Order:
     return await with_question(agency, ticket.saga_id)
 
 
-async def start_line(agency: Agency, text: str, name: str = "") -> str:
+async def start_line(agency: Agency, text: str, name: str = "", *, user: str = ACTED_FOR.user.name) -> str:
     batch = name or uuid.uuid4().hex
-    lines = [BatchLine(number=1, id="fee", text=text, user=ACTED_FOR.user.name)]
+    lines = [BatchLine(number=1, id="fee", text=text, user=user)]
     settings = BatchSettings(graph=agency.site.template.graph, principal=OWNER.user.principal)
     queue = batches.queue_of_batches(agency.sagas.task_queue)
     await batches.start(agency.site.client, batch, lines, settings, task_queue=queue)
     return f"{batch}/fee"
 
 
-async def line(agency: Agency) -> Order:
-    order = Order(await start_line(agency, "hello"))
+async def line(agency: Agency, *, user: str = ACTED_FOR.user.name) -> Order:
+    order = Order(await start_line(agency, "hello", user=user))
     await batches.handle_of(agency.site.client, order.parent).result()
     return order
 
@@ -182,8 +182,8 @@ async def waiting_line(agency: Agency) -> Order:
     return await with_question(agency, await start_line(agency, "ask"))
 
 
-async def run(agency: Agency, text: str = "hello") -> Order:
-    agent = agency.sagas.wrap(agency.graph, principal=ACTED_FOR.user.principal)
+async def run(agency: Agency, text: str = "hello", *, user: str = ACTED_FOR.user.name) -> Order:
+    agent = agency.sagas.wrap(agency.graph, principal=Principal(user=user, tenant="acme"))
     thread: Any = {"configurable": {"thread_id": uuid.uuid4().hex}}
     await agent.ainvoke({"messages": [text]}, thread)
     report = await agency.sagas.areport(agent, thread)
@@ -420,10 +420,11 @@ async def test_a_scope_without_a_user_is_an_error(agency: Agency, scope: Princip
 
 
 async def test_a_users_last_order_is_not_an_operators_fee(agency: Agency) -> None:
-    own = await run(agency)
-    await line(agency)
+    # Other tests leave runs of Ada open, and ``last`` is refused while one is.
+    own = await run(agency, user="cleo")
+    await line(agency, user="cleo")
 
-    found = await agency.sagas.apreview_revoke(Selection(tenant="acme", user="ada", last=True), by="ada")
+    found = await agency.sagas.apreview_revoke(Selection(tenant="acme", user="cleo", last=True), by="cleo")
 
     assert [saga.id for saga in found.sagas] == [own.saga]
 
