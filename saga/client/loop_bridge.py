@@ -12,7 +12,7 @@ import asyncio
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -309,12 +309,24 @@ def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T
 
     @wraps(method)
     def twin(*args: P.args, **kwargs: P.kwargs) -> T:
-        with closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as thread:
+        with closing(asyncio.new_event_loop()) as loop:
             task = loop.create_task(method(*args, **kwargs))
+            ended = threading.Event()
+
+            def run() -> None:
+                # ``task.result()`` raises the task's exception in the caller's thread.
+                with suppress(BaseException):
+                    loop.run_until_complete(task)
+                ended.set()
+
+            # Python joins an executor's threads at exit, even if only a daemon thread waits for their result.
+            threading.Thread(target=run, daemon=True).start()
             try:
-                return thread.submit(loop.run_until_complete, task).result()
+                ended.wait()
             finally:
-                # After Ctrl-C the task still runs, and closing the executor would wait for it.
+                # After Ctrl-C the task still runs.
                 loop.call_soon_threadsafe(task.cancel)
+                ended.wait()
+            return task.result()
 
     return twin

@@ -61,9 +61,17 @@ async def order_under_way(client: Client, selection: Selection) -> str | None:
     Raises:
         NotRevocable: The wait takes too long.
     """
-    for run in await _unfinished_once_recorded(client, selection):
-        if await _has_same_origin(client, run, selection) and await _is_ordering(client, run.id):
-            return run.id
+    try:
+        async with asyncio.timeout(_LAST_ORDER_TIMEOUT):
+            for run in await _unfinished_once_recorded(client, selection):
+                if await _has_same_origin(client, run, selection) and await _is_ordering(client, run.id):
+                    return run.id
+                # It may have committed since it was listed.
+                await _wait_if_ended(client, run)
+    except TimeoutError:
+        problem = "the last order is not known yet, so nothing was undone: try again in a minute"
+        advice = "the audit log or Temporal's list of workflows is behind: see 'countermand doctor'"
+        raise NotRevocable(for_developer(problem, advice)) from None
     return None
 
 
@@ -91,17 +99,11 @@ async def _is_ordering(client: Client, saga_id: str) -> bool:
 
 async def _unfinished_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:
     """Like ``_wait_for_listed``, but first wait for Temporal's lists to catch up."""
-    try:
-        async with asyncio.timeout(_LAST_ORDER_TIMEOUT):
-            await _wait_until_lists_are_current(client)
-            await _wait_for_listed(client, selection)
-            # That list may have shown a saga as closed, and not yet the retry that it had started.
-            await _wait_until_lists_are_current(client)
-            return await _wait_for_listed(client, selection)
-    except TimeoutError:
-        problem = "the last order is not known yet, so nothing was undone: try again in a minute"
-        advice = "the audit log or Temporal's list of workflows is behind: see 'countermand doctor'"
-        raise NotRevocable(for_developer(problem, advice)) from None
+    await _wait_until_lists_are_current(client)
+    await _wait_for_listed(client, selection)
+    # That list may have shown a saga as closed, and not yet the retry that it had started.
+    await _wait_until_lists_are_current(client)
+    return await _wait_for_listed(client, selection)
 
 
 async def _wait_until_lists_are_current(client: Client) -> None:
