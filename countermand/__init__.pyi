@@ -25,11 +25,6 @@ from countermand.saga.model.policy import Money as Money
 from countermand.saga.model.policy import Policy as Policy
 from countermand.saga.model.reports import SagaReport as SagaReport
 from countermand.saga.model.reports import SagaState as SagaState
-from countermand.saga.model.tool_options import Cost as Cost
-from countermand.saga.model.tool_options import Execution as Execution
-from countermand.saga.model.tool_options import Guarantees as Guarantees
-from countermand.saga.model.tool_options import Monitoring as Monitoring
-from countermand.saga.model.tool_options import Trust as Trust
 from countermand.saga.model.toolset import Toolset as Toolset
 from countermand.saga.model.types import FrozenModel as FrozenModel
 from countermand.saga.model.types import Principal as Principal
@@ -39,6 +34,7 @@ from countermand.saga.model.types import UndoResult as UndoResult
 from countermand.saga.revocation.selection import Selection as Selection
 from countermand.settings import Settings as Settings
 from countermand.settings import SettingsInvalid as SettingsInvalid
+from countermand.tools.call import Call as Call
 from countermand.tools.decorators import compensable as compensable
 from countermand.tools.decorators import irreversible as irreversible
 from countermand.tools.decorators import read_only as read_only

@@ -5,3 +5,4 @@ from countermand.saga.model.tool_options import EffectStatus as EffectStatus
 from countermand.saga.model.tool_options import ListedEffect as ListedEffect
 from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
+from countermand.tools.adapters.call_tool import call_tool as call_tool

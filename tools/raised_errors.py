@@ -30,7 +30,7 @@ The decision is one of these errors:
 - ``ToolUnavailable``: its outcome is unknown. Its ``kind`` says how the saga recovers
   (``saga/pipeline/http_and_network_errors.py``).
 
-Throughout, ``raised`` is the exception that the tool has raised, and ``error`` is the cause that ``_unwrap`` has found.
+Throughout, ``raised`` is the exception that the tool has raised, and ``error`` is the cause that ``unwrap`` has found.
 """
 
 import sys
@@ -56,7 +56,6 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import MAX_CHARACTERS, as_one_line
 from countermand.saga.model.masking import masked_for_log
-from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.pipeline.http_and_network_errors import (
     cause_of,
     causes,
@@ -79,10 +78,7 @@ from countermand.tools.results import fault_in
 _TOO_GENERAL = (Exception, RuntimeError, TypeError, AttributeError, NameError, AssertionError)
 _NEVER_SUGGESTED = (OSError, ExceptionGroup, JSONDecodeError, ValidationError, TemporalError)
 
-_ADVISE_SINGLE_WRITE = (
-    "If the tool sends only one request that writes, and its client does not repeat it, declare "
-    "Guarantees(single_write=True)"
-)
+_ADVISE_BUSY = 'If nothing has happened before this error, not even in a retry, let classify= return "busy" for it'
 _ADVISE_KEY_OR_PROBE = "To resolve such a call without a person, declare a probe, or take an idempotency_key"
 
 
@@ -93,7 +89,7 @@ class ToolErrorClassifier:
     Attributes:
         refusals: The types that the tool declares as "no effect"; None if it omits the option. With an empty tuple, not
             even a ``ToolException`` without a cause is a refusal.
-        guarantees: What its provider promises.
+        idempotent: Whether a resent call has no second effect.
         is_read: Whether the tool only reads.
         has_probe: Whether a probe can look up its calls.
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
@@ -104,7 +100,7 @@ class ToolErrorClassifier:
     """
 
     refusals: tuple[type[Exception], ...] | None
-    guarantees: Guarantees
+    idempotent: bool = False
     is_read: bool = False
     has_probe: bool = False
     forwards: bool = False
@@ -117,7 +113,7 @@ class ToolErrorClassifier:
 
         The text is always that of ``raised``: a wrapper may leave out its cause's text to hide a secret.
         """
-        error = self._unwrap(raised)
+        error = self.unwrap(raised)
         if isinstance(error, PartlyDone):
             return self._classify_partial(raised, error)
         if isinstance(error, ToolRefused) or self._is_read_error_for_model(raised):
@@ -130,24 +126,30 @@ class ToolErrorClassifier:
             return PresumedRefusal(str(raised))
         return self._unknown(raised, error)
 
+    def is_final_refusal(self, raised: BaseException) -> bool:
+        """Whether an error is a refusal that will not pass, unlike a rate limit or an outage."""
+        error = self.unwrap(raised)
+        may_pass = _is_rate_limit(error) or is_network_failure(error)
+        return isinstance(error, ToolRefused) or (self._is_declared(error) and not may_pass)
+
     def advice(self, raised: BaseException) -> str:
         """Name the declaration that would keep this error from stopping a run; empty if there is none."""
-        error = self._unwrap(raised)
+        error = self.unwrap(raised)
         if self.is_read or isinstance(error, CountermandError):
             return ""
         if _is_rate_limit(error) or was_never_sent(error, self.already_handled):
-            # With a key, the call is repeated anyway. And ``single_write`` does not help if a GET was rejected.
-            if not self.guarantees.idempotent and not is_of_read_request(error):
-                return _ADVISE_SINGLE_WRITE
+            # With a key, the call is repeated anyway. And a rejected GET says nothing about a write before it.
+            if not self.idempotent and not is_of_read_request(error):
+                return _ADVISE_BUSY
         elif kind := self.type_to_declare(raised):
             change = "add it to refusals" if self.refusals else f"declare refusals=({kind.__name__},)"
             return f"If {_full_name(kind)} always means that nothing happened, {change}"
-        if self.guarantees.idempotent or self.has_probe:
+        if self.idempotent or self.has_probe:
             # The saga can already resolve an unknown outcome by itself.
             return ""
         return _ADVISE_KEY_OR_PROBE
 
-    def _unwrap(self, raised: BaseException) -> BaseException:
+    def unwrap(self, raised: BaseException) -> BaseException:
         """Find the error to classify: the first one in the chain of causes that is more than a wrapper."""
         chain = list(causes(raised, self.already_handled))
         for error in chain:
@@ -167,16 +169,11 @@ class ToolErrorClassifier:
     def _retry_after_rejection(self, raised: BaseException, error: BaseException) -> ToolError | None:
         """The error that has a call resent after HTTP 429 or a network error; None if the other rules decide."""
         if _is_rate_limit(error):
-            if self.guarantees.single_write and not is_of_read_request(error):
-                retry_after = retry_after_of(error, self.already_handled)
-                return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after)
             # Even if the type is declared: a key or a probe makes another attempt safe, and that may succeed.
-            can_resend = self.guarantees.idempotent or self.has_probe or self.is_read
+            can_resend = self.idempotent or self.has_probe or self.is_read
             return self._unknown(raised, error) if can_resend else None
 
-        is_unsent_write = self.guarantees.single_write and was_never_sent(error, self.already_handled)
-        is_declared_outage = is_network_failure(error) and self._is_declared(error)
-        if is_unsent_write or is_declared_outage:
+        if is_network_failure(error) and self._is_declared(error):
             return PresumedRefusal(str(raised) or "its provider can't be reached", busy=True)
         return None
 
@@ -216,12 +213,12 @@ class ToolErrorClassifier:
         cause = cause_of(error, self.already_handled)
         if cause is None or self._means_no_effect(cause):
             return PartlyDone(str(raised), result=error.result)
-        # The usual advice after HTTP 429 is ``single_write``, whose retry would repeat the part that is done.
-        advice = "" if _is_rate_limit(self._unwrap(cause)) else self.advice(cause)
+        # The usual advice after HTTP 429 is "busy", whose retry would repeat the part that is done.
+        advice = "" if _is_rate_limit(self.unwrap(cause)) else self.advice(cause)
         return AtLeastPartlyDone(_with_advice(str(raised), advice, self.saga_id), result=error.result)
 
     def _means_no_effect(self, raised: BaseException) -> bool:
-        error = self._unwrap(raised)
+        error = self.unwrap(raised)
         return isinstance(error, ToolRefused) or self._is_declared(error) or self._is_presumed(error)
 
     def _unknown(self, raised: BaseException, error: BaseException) -> ToolUnavailable:
@@ -236,7 +233,7 @@ class ToolErrorClassifier:
 
     def type_to_declare(self, raised: BaseException) -> type[BaseException] | None:
         """The type to suggest for ``refusals``; None if the error shows that this would be bad advice."""
-        error = self._unwrap(raised)
+        error = self.unwrap(raised)
         if got_no_response(raised, self.already_handled) or has_retried(error) or self._quotes_fault(error):
             return None
         if is_tool_exception(error):

@@ -8,29 +8,30 @@ error. Both only guess, so a match never means that a call had no effect.
 
 import json
 import re
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import is_dataclass
 from functools import reduce
 from http import HTTPStatus
-from itertools import starmap
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
 from pydantic import BaseModel, JsonValue, ValidationError
 from pydantic_core import to_json
 
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, is_server_error
+from countermand.tools.call import Call
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
 """In an undo: ``[result]`` with the very object that its call has returned, if this process has made the call.
 
 Otherwise it is empty. The sequence is needed because the result itself may be None.
 """
+
+_ERROR_FIELDS = ("ok", "success", "error", "errors", "isError", "status")
 
 _ERROR_TEXT = re.compile(
     r"""
@@ -69,12 +70,10 @@ class ResultSerializer:
 
     Attributes:
         model: The model of the recorded result.
-        fields: The fields that every result has, which an undo can ask for by name.
     """
 
     def __init__(self, model: type[BaseModel]) -> None:
         self.model = model
-        self.fields = set(model.model_fields)
 
     def record(self, value: object) -> BaseModel:
         """Convert a function's return value to the model that the saga records."""
@@ -93,6 +92,15 @@ class ResultSerializer:
     def restore(self, recorded: BaseModel) -> object:
         """Convert a recorded result back to the value that the function returned."""
         return recorded
+
+    def add_to(self, call: Call, recorded: BaseModel | None) -> Call:
+        """Give a call its recorded result. If that can't be restored, only a function that asks for it fails."""
+        if recorded is None:
+            return call
+        try:
+            return call.with_result(self.restore(recorded))
+        except ToolError as error:
+            return call.without_result(error)
 
 
 def finished(returned: object) -> object:
@@ -176,31 +184,28 @@ def is_sentence(returned: object) -> bool:
     return isinstance(returned, str) and " " in returned.strip() and not returned.lstrip().startswith(("{", "["))
 
 
-def is_partial(returned: object) -> bool:
-    """Whether a result has a list of ``errors`` next to other values, like a batch of which some items fail."""
-    fields = {str(name).lower(): value for name, value in _fields_of(returned).items()}
-    errors = fields.pop("errors", None)
-    has_values = any(isinstance(value, Sized) and len(value) > 0 for value in fields.values())
-    has_failed_as_whole = any(starmap(_is_error, fields.items()))
-    return isinstance(errors, list) and has_values and not has_failed_as_whole
-
-
 def has_fields_as_dict(value: object) -> bool:
     """Whether ``to_dict`` gives an object's fields, as with most SDKs. A data frame's gives its table."""
     return hasattr(type(value), "to_dict") and not hasattr(type(value), "shape")
 
 
 def _fields_of(returned: object) -> Mapping[str, object]:
-    """The fields of a JSON text, a model, a dataclass, an SDK's object or a mapping; empty for any other value."""
+    """The fields of a JSON text, a mapping or an object, as far as they can report an error."""
     if isinstance(returned, str) and returned.startswith("{"):
         with suppress(ValueError):
             return json.loads(returned)
-    if isinstance(returned, BaseModel) or is_dataclass(returned):
-        return getattr(returned, "__dict__", {})
-    if not isinstance(returned, Mapping) and has_fields_as_dict(returned):
+    if isinstance(returned, Mapping):
+        return cast("Mapping[str, object]", returned)
+    if has_fields_as_dict(returned):
         with suppress(Exception):
             return dict(cast("Any", returned).to_dict())
-    return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {}
+
+    # Attributes work for every kind of object, also for one with slots and for a named tuple.
+    fields: dict[str, object] = {}
+    for name in _ERROR_FIELDS:
+        with suppress(Exception):
+            fields[name] = getattr(returned, name)
+    return fields
 
 
 def _is_error(name: str, value: object) -> bool:

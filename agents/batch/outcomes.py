@@ -1,6 +1,6 @@
 """The outcome of an attempt at a line, and the money that it moved.
 
-A tool declares how it moves money with ``Monitoring(money=...)``: as a hold, a capture or a refund.
+A tool declares how it moves money with ``money=``: as a hold, a capture or a refund.
 """
 
 import json
@@ -96,7 +96,7 @@ def money_moved(result: TurnResult, tools: Toolset) -> MoneyMoved:
             continue
         tool = tools.find(message.name or "")
         # An outbox tool's call is queued, and runs only at the commit. So its message does not have its result.
-        if tool and tool.monitoring.money and not tool.outbox:
+        if tool and tool.money and not tool.outbox:
             # An application's graph may have rewritten the message.
             with suppress(ValueError, LookupError, TypeError):
                 amounts.append((tool.name, Money.model_validate(json.loads(message.text)[tool.money_fields[0]])))
@@ -131,8 +131,8 @@ class _PaymentTotals:
         self._moves: dict[str, MoneyMove] = {}
         for step in steps:
             tool = tools.find(step.tool)
-            if tool and tool.monitoring.money:
-                self._moves[step.tool] = tool.monitoring.money
+            if tool and tool.money:
+                self._moves[step.tool] = tool.money
         self._amounts = {name: deque(amount for tool, amount in amounts if tool == name) for name in self._moves}
 
         holding_tools = [name for name, move in self._moves.items() if move == "hold"]

@@ -58,7 +58,7 @@ def recorded_arguments(invocation: ToolInvocation) -> JsonObject:
         args = tool.args.model_construct(**values)
 
     recorded = stored_arguments(args)
-    if why := over_limit("arguments", json_bytes(recorded), tool.execution.max_bytes):
+    if why := over_limit("arguments", json_bytes(recorded), tool.max_bytes):
         raise PolicyRefused("schema", why)
     return recorded
 

@@ -56,23 +56,21 @@ _FIXES = {
     "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
     "results": "{}: its declaration misjudges its errors: add the lines below",
     "blind": "{}: its probe misses the call's effect, so a lost response would double it: repair probe=",
-    "lag": "{}: its read does not show the call's change: read without a cache or a replica, and check fields=",
+    "lag": "{}: its read does not show the call's change: read without a cache or a replica, and return every field",
     "counter": "{}: it changes a counter, which no old value can restore: declare it compensable, with its inverse",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
     InjectedFault.LOST_RESPONSE: (
         "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider"
     ),
-    InjectedFault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, to watch for it",
+    InjectedFault.LATE_REQUEST: "{}: a call can land after its undo: declare undo_by='key', to watch for it",
     InjectedFault.KILL: (
-        "{}: its undo needs what only the calling process has: declare record=, or list it in undo_context="
+        "{}: its undo needs what only the calling process has: return it as JSON, or list it in undo_context="
     ),
     InjectedFault.FAILING_UNDO: "{}: its undo is not repeatable: make a second undo of the same call do nothing",
     InjectedFault.STALE_VERSION: (
         "{}: the provider takes a write with an old version: send the version, or remove version="
     ),
-    InjectedFault.REPEATED_REQUEST: (
-        "{}: send the idempotency_key to the provider, or declare Guarantees(idempotent=False)"
-    ),
+    InjectedFault.REPEATED_REQUEST: ("{}: send the idempotency_key to the provider, or declare idempotent=False"),
 }
 """The advice for each kind of gap, by its cause or by the fault that revealed it. ``{}`` is the tool's name."""
 

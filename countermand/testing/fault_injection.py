@@ -157,7 +157,7 @@ class ObservedWrite:
     def can_have(self, fault: InjectedFault) -> bool:
         """Whether one of ``FAULTS_AT_A_WRITE`` can happen at this write."""
         if fault is InjectedFault.REPEATED_REQUEST:
-            return self.tool.guarantees.idempotent
+            return self.tool.idempotent
         if fault is InjectedFault.STALE_VERSION:
             return self.tool.tracking is not None and self.tool.tracking.write_stale is not None
         if fault is InjectedFault.REFUSAL:
@@ -514,9 +514,9 @@ async def _effects_of(write: ObservedWrite) -> State:
     """Ask a write's tool for the effects that have this step's key. This is the state if the user has passed none."""
     tool = write.tool
     key = write.call.step_key
-    if tool.monitoring.list_effects is not None:
+    if tool.list_effects is not None:
         found: State = {}
-        for effect in await tool.monitoring.list_effects():
+        for effect in await tool.list_effects():
             if effect.status is EffectStatus.IN_EFFECT and of_same_step(effect.key, key):
                 found[f"{effect.kind} {effect.id}"] = "in effect"
         return found

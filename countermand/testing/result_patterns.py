@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, cast
 
 from countermand.saga.model.masking import masked
 from countermand.tools.adapters.saga_tool import content_of
-from countermand.tools.refusals import matches
+from countermand.tools.classifier import matches
 from countermand.tools.results import as_text, failure_in
 
 _MAX_WORDS = 5
@@ -43,7 +43,7 @@ def success_function(success: ObservedResult, failures: Sequence[ObservedResult]
     """Write a function that is true for a success and false for these failures; None if none of ours is."""
     for predicate in _predicates_of(success):
         if not any(matches(predicate.test, failure.result) for failure in failures):
-            return f"lambda result: {predicate.source}"
+            return f"lambda call: {predicate.source}"
     return None
 
 
@@ -56,19 +56,19 @@ def _predicates_of(success: ObservedResult) -> Iterator[_ResultPredicate]:
     if isinstance(content, str):
         yield from _predicates_of_text(success, _phrases_in(content, success.args))
     if result:
-        yield _ResultPredicate("bool(result)", bool)
+        yield _ResultPredicate("bool(call.result)", bool)
         kind = type(cast("object", result))
-        yield _ResultPredicate(f"isinstance(result, {kind.__name__})", lambda other: isinstance(other, kind))
+        yield _ResultPredicate(f"isinstance(call.result, {kind.__name__})", lambda other: isinstance(other, kind))
 
 
 def _predicates_of_fields(fields: Mapping[object, object]) -> Iterator[_ResultPredicate]:
     for name, value in fields.items():
         if value is True or (name == "status" and isinstance(value, str)):
             comparison = "is True" if value is True else f"== {_quoted(value)}"
-            source = f"result[{_quoted(name)}] {comparison}"
+            source = f"call.result[{_quoted(name)}] {comparison}"
             yield _ResultPredicate(source, lambda other, name=name, value=value: other[name] == value)
     for name in fields:
-        source = f"{_quoted(name)} in result.keys()"
+        source = f"{_quoted(name)} in call.result.keys()"
         yield _ResultPredicate(source, lambda other, name=name: name in other.keys())  # noqa: SIM118 - a text must not match
 
 
@@ -76,17 +76,19 @@ def _predicates_of_text(success: ObservedResult, phrases: Sequence[str]) -> Iter
     text = success.result
     if phrases and isinstance(text, str) and text.startswith(phrases[0]):
         start = phrases[0]
-        source = f"result.startswith({_quoted(start)})"
+        source = f"call.result.startswith({_quoted(start)})"
         if " " not in start and len(phrases) > 1:
             # One word, such as "Booking", may begin an error too.
             word = phrases[1].split()[0]
             yield _ResultPredicate(
-                f"{source} and {_quoted(word)} in result", lambda it: it.startswith(start) and word in it
+                f"{source} and {_quoted(word)} in call.result", lambda it: it.startswith(start) and word in it
             )
         else:
             yield _ResultPredicate(source, lambda other: other.startswith(start))
     for phrase in phrases:
-        yield _ResultPredicate(f"{_quoted(phrase)} in str(result)", lambda other, phrase=phrase: phrase in str(other))
+        yield _ResultPredicate(
+            f"{_quoted(phrase)} in str(call.result)", lambda other, phrase=phrase: phrase in str(other)
+        )
 
 
 def refusal_function(refusal: ObservedResult, success: ObservedResult) -> str | None:
@@ -95,7 +97,7 @@ def refusal_function(refusal: ObservedResult, success: ObservedResult) -> str | 
     distinctive = [phrase for phrase in phrases if phrase in str(refusal.result) and phrase not in str(success.result)]
     if not distinctive:
         return None
-    return f"lambda result: {_quoted(max(distinctive, key=len))} in str(result)"
+    return f"lambda call: {_quoted(max(distinctive, key=len))} in str(call.result)"
 
 
 def with_unexpected_error(refusal: object) -> object:

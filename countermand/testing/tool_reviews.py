@@ -31,6 +31,7 @@ from countermand.testing.result_patterns import (
     with_unexpected_error,
 )
 from countermand.tools.adapters.saga_tool import SagaToolDefinition, ToolInvocation, check_result, content_of
+from countermand.tools.call import Call
 from countermand.tools.results import is_sentence
 
 
@@ -53,7 +54,7 @@ class ToolReview(FrozenModel):
 
     Attributes:
         tool: The tool's name.
-        rejected_request: The outcome of a refused connection, HTTP 429 or HTTP 503.
+        rejected_request: The outcome of a refused connection, HTTP 429 or HTTP 503, unless ``classify=`` decides.
         lost_response: That of a call which takes effect, and whose response does not arrive.
         lost_request: That of a call which times out without an effect.
         additions: Lines of Python for its decorator, and comments.
@@ -71,21 +72,21 @@ class ObservedAttempt:
     """What the code of a declared tool returned, or the ``error`` that it raised."""
 
     definition: SagaToolDefinition
+    step: StepContext | None
     seen: ObservedResult
     error: Exception | None = None
 
     @property
     def classification(self) -> ToolError | None:
         """How the declaration classifies the attempt; None for a success."""
-        declared = self.definition.declared
+        classifier = self.definition.classifier
+        call = Call(self.seen.args, self.step)
         if self.error is not None:
-            return declared.error_rules().judge(self.error)
+            return classifier.tool_error(self.error, call)
         try:
-            check_result(self.seen.result, self.seen.args, self.definition.results, declared)
+            check_result(call.with_result(self.seen.result), classifier)
         except ToolError as classification:
             return classification
-        except Exception as error:  # noqa: BLE001 - a function in ``refusals`` does not fit the result
-            return ToolError(str(error))
         return None
 
 
@@ -105,9 +106,9 @@ class AttemptObserver(RunRecorder):
         try:
             yield returned
         except Exception as error:
-            self.observed[key] = ObservedAttempt(definition, ObservedResult(None, invocation.chosen), error)
+            self.observed[key] = ObservedAttempt(definition, step, ObservedResult(None, invocation.chosen), error)
             raise
-        self.observed[key] = ObservedAttempt(definition, ObservedResult(returned[0], invocation.chosen))
+        self.observed[key] = ObservedAttempt(definition, step, ObservedResult(returned[0], invocation.chosen))
 
 
 @dataclass
@@ -148,13 +149,13 @@ class ToolReviewer:
     def review(self, recovery_timeout: timedelta) -> ToolReview:
         """Describe the tool, for runs that wait this long for a fault to pass."""
         tool = self.first.tool
-        lag = tool.guarantees.late_calls_within
+        lag = tool.late_calls_within
         rejected = _outcome_without_effect(tool, PROBE_LAG if lag is None else lag, recovery_timeout)
         can_find_call = tool.repeatable or tool.probe is not None
         lost_response = FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool)
         return ToolReview(
             tool=tool.name,
-            rejected_request=FaultOutcome.COMPLETES if tool.guarantees.single_write else rejected,
+            rejected_request=rejected,
             lost_response=FaultOutcome.NEEDS_PERSON if self.needs_sets else lost_response,
             lost_request=_outcome_without_effect(tool, tool.late_window, recovery_timeout),
             additions=(*self._lines_for_results(), *self._lines_for_faults()),
@@ -167,7 +168,11 @@ class ToolReviewer:
         returned = [failure.seen for failure in self.failures if failure.error is None]
         raises_its_errors = bool(self.failures) and not returned
         may_return_errors = returned or (is_sentence(content_of(self.success.seen.result)) and not raises_its_errors)
-        if declared.success is None and may_return_errors and (source := success_function(self.success.seen, returned)):
+        if (
+            declared.options.get("success") is None
+            and may_return_errors
+            and (source := success_function(self.success.seen, returned))
+        ):
             yield f"success={source},"
 
         undeclared = [failure for failure in self.failures if not isinstance(failure.classification, ToolRefused)]
@@ -181,25 +186,26 @@ class ToolReviewer:
         """The member of ``refusals`` that covers a failure; None if any would cover too much."""
         if failure.error is None:
             return refusal_function(failure.seen, self.success.seen) if self.success else None
-        kind = failure.definition.declared.error_rules().type_to_declare(failure.error)
+        kind = failure.definition.classifier.error_rules().type_to_declare(failure.error)
         return kind.__name__ if kind else None
 
     def _refuses_any_error(self, returned: Sequence[ObservedResult]) -> bool:
         if self.success is None:
             return False
-        refusals = self.success.definition.declared.refusals
-        unexpected = (with_unexpected_error(seen.result) for seen in returned)
-        return any(refusals.include_result(result, has_success_check=True) for result in unexpected)
+        unexpected = (
+            Call(seen.args, self.success.step).with_result(with_unexpected_error(seen.result)) for seen in returned
+        )
+        return any(map(self.success.definition.classifier.matches_refusal, unexpected))
 
     def _lines_for_faults(self) -> Iterator[str]:
         tool = self.first.tool
         if not tool.repeatable and tool.probe is None:
             yield "# Look the call up: return what it would have returned, or None if it had no effect."
-            yield "# If equal calls are possible, save call.key (a StepContext) with each, and look for call_key."
-            yield f"probe=lambda {', '.join(self.first.args)}: ...,"
+            yield '# If equal calls are possible, save the key of a StepContext with each, and add probe_by="key".'
+            yield "probe=lambda call: ...,"
         if self.needs_sets:
             yield "# The fields that the call sets, with their new values as read= shows them."
-            yield f"sets=lambda {', '.join(self.first.args)}: {{...}},"
+            yield "sets=lambda call: {...},"
         if self.needs_checkpointer:
             yield "# Its approval fails a run of invoke(). Give the graph a checkpointer, or lift the approval."
             yield 'approval="never",'

@@ -169,7 +169,7 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             # whether the call had been made.
             delay = await pipeline.reserve_rate_slot(tool)
             if delay > _RATE_TOLERANCE:
-                message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
+                message = f"not run: it was waiting for the rate limit of {tool.provider}"
                 failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
                 return StepOutput(result=None, failure=failure)
 
@@ -529,13 +529,15 @@ async def _committed_step(given: PreviewInput) -> RecordedStep:
     return step
 
 
-def _price(tool: ToolSpec, price_of: Callable[[BaseModel], Awaitable[Money]], pipeline: AttemptPipeline) -> Activity:
+def _price(
+    tool: ToolSpec, price_of: Callable[[BaseModel, Principal], Awaitable[Money]], pipeline: AttemptPipeline
+) -> Activity:
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
     async def price(step: PriceInput) -> Money:
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
-            return await price_of(load(tool.args, step.args))
+            return await price_of(load(tool.args, step.args), step.principal)
 
     return price
 

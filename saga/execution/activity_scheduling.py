@@ -44,6 +44,7 @@ from countermand.saga.model.default_timeouts import (
     LONGEST_RETRY_PAUSE,
     PROBE_ATTEMPTS,
     SLOW_HEARTBEAT_TIMEOUT,
+    UNDO_ATTEMPTS,
     backoff,
     grace_period,
 )
@@ -52,7 +53,7 @@ from countermand.saga.model.exception_formatting import NOT_AVAILABLE, as_one_li
 from countermand.saga.model.policy import Money
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JsonObject, ObjectSnapshot, ProbeAnswer, StepContext
+from countermand.saga.model.types import JsonObject, ObjectSnapshot, Principal, ProbeAnswer, StepContext
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, missed_heartbeat
 
 T = TypeVar("T")
@@ -255,7 +256,9 @@ async def call_read(step: SagaStep, recovery_timeout: timedelta) -> ObjectSnapsh
         raise ToolRefused(for_developer("not run: its object can't be read", as_one_line(str(failure)))) from error
 
 
-async def call_price(tool: ToolSpec, args: JsonObject, recovery_timeout: timedelta) -> Money | None:
+async def call_price(
+    tool: ToolSpec, args: JsonObject, principal: Principal, recovery_timeout: timedelta
+) -> Money | None:
     """What a call would cost; None if the tool has no price.
 
     Raises:
@@ -266,7 +269,7 @@ async def call_price(tool: ToolSpec, args: JsonObject, recovery_timeout: timedel
     price = partial(
         workflow.execute_activity,
         price_name(tool),
-        PriceInput(args=args),
+        PriceInput(args=args, principal=principal),
         result_type=Money,
         summary=f"what does {tool.name} cost?",
         start_to_close_timeout=CALL_TIMEOUT + tool.rate_wait,
@@ -368,7 +371,7 @@ async def call_undo(
         is_reported: Whether the saga's caller has the report of the rollback already.
     """
     if attempt is None:
-        max_attempts = step.tool.undo_attempts
+        max_attempts = UNDO_ATTEMPTS
         overall_timeout = step.tool.undo_timeout + _CALLER_WAITS
     else:
         max_attempts = 1

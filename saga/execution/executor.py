@@ -178,7 +178,7 @@ class SagaExecutor:
             raise self._ledger.fail(RollbackCause(kind=CauseKind.LIMIT, message=why))
 
         no = len(self.steps) + 1
-        locks = lock_names(tool.locks, args)
+        locks = lock_names(tool.locks, args, self.principal)
         if action:
             # The action's name is a lock too, so that two sagas can't both find that it has not been done yet.
             locks += (action,)

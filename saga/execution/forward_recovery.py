@@ -99,7 +99,7 @@ class ForwardRecovery:
         self._step = step
         self._tool = step.tool
         self._timeout = ledger.options.recovery_time
-        self._max_attempts = step.tool.execution.max_attempts or ledger.options.max_attempts
+        self._max_attempts = step.tool.max_attempts or ledger.options.max_attempts
 
         self._attempts = 0
         self._unrecognized_errors = 0
@@ -233,7 +233,7 @@ class ForwardRecovery:
         self._step.forward.record_unanswered_attempt()
         self._may_land_until = now + self._tool.late_window
         resend_from = self._may_land_until
-        if fault.kind is FaultKind.REJECTED and self._tool.guarantees.late_calls_within is None:
+        if fault.kind is FaultKind.REJECTED and self._tool.late_calls_within is None:
             # No request is on its way. But the tool may have written before it, or a proxy may have forwarded it.
             resend_from = now + PROBE_LAG
         self._resend_from = max(self._resend_from, resend_from)

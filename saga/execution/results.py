@@ -49,7 +49,7 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
         raise UnserializableResult(f"its result can't be kept: {as_one_line(error)}") from error
 
     size = json_bytes(payload)
-    why = over_limit("result", size, tool.execution.max_bytes)
+    why = over_limit("result", size, tool.max_bytes)
     if why is None and activity.client().data_converter.external_storage is None:
         why = over_limit("result", size, LARGEST_MAX_BYTES, "without an external storage")
     if why is not None:
@@ -60,7 +60,7 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
 def recordable_snapshot(snapshot: ObjectSnapshot) -> ObjectSnapshot:
     """Return a snapshot, or raise ``ToolRefused`` unless a payload can hold it exactly, as an undo needs it."""
     fields = snapshot.model_dump()
-    why = over_limit("object", json_bytes(fields), MAX_BYTES, "choose fewer with fields=") or violation(fields)
+    why = over_limit("object", json_bytes(fields), MAX_BYTES, "let read return fewer fields") or violation(fields)
     if why:
         raise ToolRefused(for_developer("its object can't be recorded", why))
     return snapshot

@@ -50,7 +50,7 @@ class InFlightBytesLimiter:
 
 def too_large(step: SagaStep) -> str | None:
     """Why a call's arguments are too large to be sent; None if they are not."""
-    return over_limit("argument", json_bytes(step.args), min(step.tool.execution.max_bytes, LARGEST_MAX_BYTES))
+    return over_limit("argument", json_bytes(step.args), min(step.tool.max_bytes, LARGEST_MAX_BYTES))
 
 
 def limit_reached(steps: int) -> str | None:

@@ -204,9 +204,9 @@ class SagaStep:
         if self.forward.outcome is not CallOutcome.UNKNOWN:
             # The call had only one attempt, and its outcome has been found out since.
             return False
-        if self.undo.recheck is not None and not self.tool.guarantees.single_write:
+        if self.undo.recheck is not None:
             # A recheck may have undone one late request, and another may follow: an HTTP client that gets no response
-            # may resend its request. A tool with ``single_write`` declares that its client does not.
+            # may resend its request.
             return True
         # The call had one attempt. If an undo has found its effect, no other can arrive.
         return not self.was_undone
@@ -257,7 +257,7 @@ class SagaStep:
         The default watch for a late request takes minutes, which is too long for a caller. A tool that declares
         ``late_calls_within`` has chosen that time itself.
         """
-        return not self.may_land_late or self.tool.guarantees.late_calls_within is not None
+        return not self.may_land_late or self.tool.late_calls_within is not None
 
     @property
     def is_retried(self) -> bool:
@@ -359,8 +359,7 @@ class SagaStep:
 
     def isolate_failure(self) -> None:
         """Have the executor undo only this step if it fails, and not the whole saga."""
-        execution = replace(self.tool.execution, on_failure="continue")
-        self.tool = replace(self.tool, execution=execution)
+        self.tool = replace(self.tool, on_failure="continue")
 
     def adopt(self, *, queue: str | None, request: str) -> None:
         """Move a running step to the process that has sent its call again. Any further attempt runs there."""

@@ -30,10 +30,16 @@ from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepId, saga_id_of
 from countermand.saga.model.local_activities import run_local_activity
-from countermand.saga.model.lock_names import FIND_ACTION, OncePerLookup, OncePerStatus, lock_text
+from countermand.saga.model.lock_names import (
+    FIND_ACTION,
+    OncePerLookup,
+    OncePerStatus,
+    action_values,
+    arguments_in,
+)
 from countermand.saga.model.reports import CompensationStatus, LockWait
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import CallOutcome, JsonObject, StepContext
+from countermand.saga.model.types import CallOutcome, JsonObject, Principal, StepContext
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats, uninterrupted, wait_until, workflow_logger
 
 LOCK = "lock:"
@@ -277,10 +283,10 @@ async def _release(shard: str, release: LockRelease) -> None:
 
 
 async def find_once_per_status(
-    tool: ToolSpec, args: JsonObject, tenant: str, steps: Sequence[SagaStep]
+    tool: ToolSpec, args: JsonObject, principal: Principal, steps: Sequence[SagaStep]
 ) -> OncePerStatus:
     """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
-    earlier = await _look_up_action(tool, args, tenant)
+    earlier = await _look_up_action(tool, args, principal)
     # This saga's own steps are more recent than any record of them.
     return _among_own_steps(steps, earlier.name) or earlier
 
@@ -295,9 +301,9 @@ async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep]) -> None:
     if earlier is None:
         step.once_per.claim_unless_duplicate()
         claim = StepId(step.call.saga_id, step.call.execution, step.no) if step.once_per.claims else None
-        earlier = await _look_up_action(step.tool, step.args, step.call.principal.tenant, claim)
+        earlier = await _look_up_action(step.tool, step.args, step.call.principal, claim)
 
-    same = f"a call with the same {', '.join(step.tool.once_per)}"
+    same = f"a call with the same {', '.join(arguments_in(step.tool.once_per)) or 'user'}"
     if earlier.state == "done":
         step.forward.succeed(earlier.result)
         step.once_per.mark_duplicate()
@@ -328,23 +334,24 @@ def _among_own_steps(steps: Sequence[SagaStep], name: str, before: int | None = 
     return None
 
 
-def _digest_of_action(tool: ToolSpec, args: JsonObject) -> str:
+def _digest_of_action(tool: ToolSpec, args: JsonObject, principal: Principal) -> str:
     """The digest of the arguments that identify a ``once_per`` action. Raises ``ToolRefused`` for a list or object."""
-    values: list[str | None] = []
-    for name in sorted(tool.once_per):
-        value = args.get(name)
-        if isinstance(value, list | dict):
+    for name in arguments_in(tool.once_per):
+        if isinstance(args.get(name), list | dict):
             raise ToolRefused(f"{name} identifies the action, so it must be a single value")
-        values.append(None if value is None else lock_text(value))
-    return digest(json.dumps(values))
+    return digest(json.dumps(action_values(tool.once_per, args, principal)))
 
 
-async def _look_up_action(tool: ToolSpec, args: JsonObject, tenant: str, claim: StepId | None = None) -> OncePerStatus:
+async def _look_up_action(
+    tool: ToolSpec, args: JsonObject, principal: Principal, claim: StepId | None = None
+) -> OncePerStatus:
     """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
     find = partial(
         workflow.execute_activity,
         FIND_ACTION,
-        OncePerLookup(tool=tool.first_name, tenant=tenant, values=_digest_of_action(tool, args), claim=claim),
+        OncePerLookup(
+            tool=tool.first_name, tenant=principal.tenant, values=_digest_of_action(tool, args, principal), claim=claim
+        ),
         result_type=OncePerStatus,
         summary=f"was {tool.name} done before?",
         start_to_close_timeout=timedelta(minutes=1),

@@ -92,9 +92,9 @@ class StepRunner:
             try:
                 await workflow.wait_condition(lambda: all(other.forward.outcome for other in ahead))
                 await self._ledger.locks.acquire(
-                    [step], step.tool.execution.lock_timeout, used=step.client_options.waited_for_locks
+                    [step], step.tool.lock_timeout, used=step.client_options.waited_for_locks
                 )
-                if step.tool.once_per:
+                if step.once_per.action:
                     await claim_or_repeat(step, self._ledger.steps)
             except ToolRefused as refusal:
                 step.refuse(str(refusal))
@@ -195,7 +195,7 @@ class StepRunner:
     async def _apply_failure_policy(self, step: SagaStep, failure: RollbackCause) -> None:
         """Fail the saga for a failed step, unless the call was refused or is allowed to fail, and leaves no effect."""
         # A refusal is returned to the caller, who may choose differently: the saga continues.
-        if step.tool.on_failure == "rollback" and failure.kind is not CauseKind.REFUSED:
+        if step.tool.fails_saga and failure.kind is not CauseKind.REFUSED:
             self._ledger.fail(failure)
             return
 

@@ -360,7 +360,7 @@ def _is_unordered(step: SagaStep) -> bool:
     A tool can declare that. A recheck only repeats an undo that already ran in order, and a step in doubt may wait days
     for an operator.
     """
-    return step.tool.execution.independent_undo or step.undo.recheck is not None or step.in_doubt
+    return step.tool.independent_undo or step.undo.recheck is not None or step.in_doubt
 
 
 def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:

@@ -180,9 +180,6 @@ def verify_restore(undone: UndoResult, call: StepContext, *, answered: bool, las
     If the undo finds no trace of a successful call, its read may be stale. A recheck then follows, unless
     there is a harmless explanation.
     """
-    if isinstance(undone, UndoOutput):
-        # The undo knows that its read proves less than usual, as for a counter.
-        return undone
     evidence: UndoEvidence = "returned"
     if undone.effective or last_recheck or _explains_no_trace(call):
         evidence = "verified"

@@ -15,9 +15,11 @@ from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
+    ANONYMOUS,
     CallOutcome,
     FrozenModel,
     JsonObject,
+    OnBehalfOf,
     OptionalPayloadRef,
     OptionalSnapshot,
     Principal,
@@ -174,9 +176,10 @@ class ProbeOutput(FrozenModel):
 
 
 class PriceInput(FrozenModel):
-    """The arguments of a call that has not been made yet."""
+    """The arguments of a call that has not been made yet, and its principal."""
 
     args: JsonObject
+    principal: OnBehalfOf = ANONYMOUS
 
 
 class OwnershipCheckInput(FrozenModel):

@@ -9,13 +9,13 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from countermand.saga.model.ids import StepId
-from countermand.saga.model.types import FrozenModel, JsonObject
+from countermand.saga.model.types import FrozenModel, JsonObject, Principal
 
 MAX_LOCKS = 100
 """The maximum number of locks for one call."""
 
 FIELD = re.compile(r"\{([^{}]*)\}")
-"""An argument in a template."""
+"""A value in a template."""
 
 _MAX_LENGTH = 120
 
@@ -28,31 +28,46 @@ ALREADY_DONE = "\n\nThis was already done by an earlier call, and was not repeat
 """The note that a model reads after a result that ``once_per`` has reused."""
 
 
-# The names of a call's locks, from its tool's templates: ``account:{source}``, ``sku:{items.sku}``.
+# A template names the object of a call, for ``locks`` and ``once_per``: ``cart:{principal.user}:{args.sku}``.
 
 
-def lock_names(templates: Iterable[str], args: JsonObject) -> tuple[str, ...]:
-    """Fill lock templates from a call's arguments, and return the sorted names.
+def lock_names(templates: Iterable[str], args: JsonObject, principal: Principal) -> tuple[str, ...]:
+    """Fill lock templates from a call's values, and return the sorted names.
 
-    ``"sku:{items.sku}"`` with ``{"items": [{"sku": "a"}, {"sku": "b"}]}`` gives ``sku:a`` and ``sku:b``. A missing or
-    null argument gives no name. Each template stops at ``MAX_LOCKS + 1`` names, which shows that there are too many.
+    ``"sku:{args.items.sku}"`` with ``{"items": [{"sku": "a"}, {"sku": "b"}]}`` gives ``sku:a`` and ``sku:b``. A missing
+    value gives no name. Each template stops at ``MAX_LOCKS + 1`` names, which shows that there are too many.
     """
     names: set[str] = set()
     for template in templates:
-        combinations = product(*_choices_for_parts(template, args))
+        combinations = product(*_choices_for_parts(template, args, principal))
         for parts in islice(combinations, MAX_LOCKS + 1):
             names.add(_shortened("".join(parts)))
     return tuple(sorted(names))
 
 
-def _choices_for_parts(template: str, args: JsonObject) -> list[list[str]]:
+def action_values(template: str, args: JsonObject, principal: Principal) -> list[str]:
+    """The values that identify a ``once_per`` action; empty if one is missing, since it then identifies nothing."""
+    choices = _choices_for_parts(template, args, principal)[1::2]
+    # Models often pass an empty text for a value that they don't have.
+    if any(values in ([], [""]) for values in choices):
+        return []
+    return [values[0] for values in choices]
+
+
+def arguments_in(template: str) -> list[str]:
+    """The paths of the arguments that a template names."""
+    return [path.removeprefix("args.") for path in FIELD.findall(template) if path.startswith("args.")]
+
+
+def _choices_for_parts(template: str, args: JsonObject, principal: Principal) -> list[list[str]]:
     """Split a template into parts, and list the texts that each part can have: a literal's own, or a field's values."""
+    call: JsonObject = {"args": args, "principal": {"user": principal.user, "tenant": principal.tenant}}
     choices: list[list[str]] = []
     for index, part in enumerate(FIELD.split(template)):
         # The split alternates between literal text and the paths in braces.
         is_field = index % 2 == 1
         if is_field:
-            distinct_values = dict.fromkeys(_values_at(args, part.split(".")))
+            distinct_values = dict.fromkeys(_values_at(call, part.split(".")))
             choices.append(list(distinct_values))
         else:
             choices.append([part])

@@ -14,14 +14,8 @@ from countermand.saga.model.types import (
 
 AnyObject = RootModel[JsonObject]
 
-_OF_MODELS = {"args", "result", "description"}
-"""The fields of a ``ToolSpec`` that are pydantic models, or are only for a language model to read."""
-
-_LEFT_OUT = {"trust": {"owns"}, "monitoring": {"list_effects", "money"}}
-"""The options that a description can't have, by their group.
-
-``owns`` and ``list_effects`` hold functions. ``money`` needs a field of the result's model, which a description lacks.
-"""
+_OF_MODELS = {"args", "result", "description", "money"}
+"""The fields of a ``ToolSpec`` that are pydantic models, need one, or are only for a language model to read."""
 
 # The fields of a ``ToolSpec`` that a workflow needs. The others, such as its functions, have ``repr=False``.
 _DATA = [field for field in fields(ToolSpec) if field.repr and field.name not in _OF_MODELS]
@@ -58,13 +52,8 @@ def describe(tool: ToolSpec) -> ToolDescriptor:
     options: JsonObject = {}
     for field in _DATA:
         value = getattr(tool, field.name)
-        if value == field.default:
-            continue
-        adapter = _ADAPTERS[field.name]
-        dumped = adapter.dump_python(value, mode="json", exclude=_LEFT_OUT.get(field.name), exclude_defaults=True)
-        # A group of options, such as ``Execution``, is empty if all of them have their defaults.
-        if dumped != {}:
-            options[field.name] = dumped
+        if value not in (field.default, {}):
+            options[field.name] = _ADAPTERS[field.name].dump_python(value, mode="json")
     functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
     return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool))
 

@@ -10,11 +10,23 @@ from typing_extensions import TypeVar
 
 from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.declaration_site import DeclarationSite
-from countermand.saga.model.default_timeouts import CALL_TIMEOUT, LATE_WINDOW, MAX_RATE_WAIT, UNDO_ATTEMPTS
+from countermand.saga.model.default_timeouts import (
+    CALL_TIMEOUT,
+    LATE_WINDOW,
+    LOCK_TIMEOUT,
+    MAX_RATE_WAIT,
+    UNDO_TIMEOUT,
+)
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import Approval, Execution, Guarantees, Monitoring, OnFailure, Trust
+from countermand.saga.model.sizes import MAX_BYTES
+from countermand.saga.model.tool_options import (
+    Approval,
+    ListedEffect,
+    MoneyMove,
+    OnFailure,
+)
 from countermand.saga.model.types import (
     EffectKind,
     ObjectSnapshot,
@@ -47,7 +59,7 @@ class SnapshotReaders:
 class ToolSpec(Generic[ArgsT, ResultT]):
     """The specification of a tool: the ``declaration`` of a declared tool.
 
-    The attributes not listed here are its options: see ``compensable``, ``Cost`` and ``ToolOptions``.
+    The attributes not listed here are its options: see ``tools/options.py``.
 
     Attributes:
         name: What agents call it; also the Temporal activity's type.
@@ -64,11 +76,13 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         tracking: Set if the tool declares ``read=``.
         reads_first: Whether the saga records the object's value before the call.
         is_restorable: Whether the undo writes that value back.
-        probes_by_arguments: Whether the probe gets no key, and so would also find the effect of an equal, earlier call.
+        probes_by_arguments: Whether the probe would also find the effect of an equal, earlier call.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
+        rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
+        declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
-        free: Whether a tool without a ``price`` is known to cost nothing, as by ``cost="free"``.
+        free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
         owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
@@ -98,14 +112,29 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"
     locks: tuple[str, ...] = ()
-    once_per: tuple[str, ...] = ()
+    once_per: str = ""
     outbox: bool = False
     formerly: tuple[str, ...] = ()
-    guarantees: Guarantees = field(default_factory=Guarantees)
-    execution: Execution = field(default_factory=Execution)
-    trust: Trust = field(default_factory=Trust, compare=False)
-    monitoring: Monitoring = field(default_factory=Monitoring)
-    price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
+    idempotent: bool = False
+    rejects_late_calls: bool = False
+    late_calls_within: timedelta | None = None
+    declared_timeout: timedelta | None = None
+    lock_timeout: timedelta = LOCK_TIMEOUT
+    max_attempts: int | None = None
+    independent_undo: bool = False
+    on_failure: OnFailure | None = None
+    after: tuple[str, ...] = ()
+    provider: str | None = None
+    max_bytes: int = MAX_BYTES
+    argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    untrusted_output: bool = False
+    trusted_fields: tuple[str, ...] | None = None
+    sensitive: tuple[str, ...] | None = None
+    list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
+    money: MoneyMove | None = None
+    summary: str = ""
+    price: Callable[[ArgsT, Principal], Awaitable[Money]] | None = field(default=None, repr=False)
     free: bool = True
     purchase: str | None = None
     paid_by: str | None = None
@@ -123,9 +152,9 @@ class ToolSpec(Generic[ArgsT, ResultT]):
                     f"tool {self.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
                     "pass a reference, and read the secret from your vault or environment in the tool"
                 )
-        if self.monitoring.money is not None and len(self.money_fields) != 1:
+        if self.money is not None and len(self.money_fields) != 1:
             raise ToolDeclarationError(
-                f"tool {self.name!r}: money={self.monitoring.money!r} needs a result with one field of type "
+                f"tool {self.name!r}: money={self.money!r} needs a result with one field of type "
                 f"Money, {self.result.__name__} has {len(self.money_fields)}"
             )
 
@@ -137,7 +166,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     @property
     def repeatable(self) -> bool:
         """Whether a retry is safe: the tool is idempotent or a read. A probe is not enough, as a call may land late."""
-        return self.guarantees.idempotent or self.effect is EffectKind.READ
+        return self.idempotent or self.effect is EffectKind.READ
 
     @property
     def may_resend_after_probe(self) -> bool:
@@ -145,7 +174,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
 
         No undo could remove the duplicate of an irreversible call, so its tool has to declare how long that is.
         """
-        is_bounded = self.effect is not EffectKind.IRREVERSIBLE or self.guarantees.late_calls_within is not None
+        is_bounded = self.effect is not EffectKind.IRREVERSIBLE or self.late_calls_within is not None
         return self.probe is not None and is_bounded
 
     @property
@@ -159,7 +188,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
 
     def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
         """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""
-        return replace(self, trust=replace(self.trust, argument_ids={**kinds, **self.trust.argument_ids}))
+        return replace(self, argument_ids={**kinds, **self.argument_ids})
 
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""
@@ -171,45 +200,40 @@ class ToolSpec(Generic[ArgsT, ResultT]):
 
         The provider must reject a call that arrives after its undo, and the undo must be able to run without a result.
         """
-        return self.guarantees.rejects_late_calls and self.undoes_by_key and self.effect is EffectKind.COMPENSABLE
+        return self.rejects_late_calls and self.undoes_by_key and self.effect is EffectKind.COMPENSABLE
 
     @property
     def late_window(self) -> timedelta:
         """How long after an attempt ends without a response its request may still take effect."""
-        declared = self.guarantees.late_calls_within
+        declared = self.late_calls_within
         return max(LATE_WINDOW, self.timeout) if declared is None else declared
 
     @property
     def lag_window(self) -> timedelta:
         """How long the provider may hide a change that it has confirmed."""
-        declared = self.guarantees.late_calls_within
+        declared = self.late_calls_within
         return self.timeout if declared is None else declared
 
     @property
     def timeout(self) -> timedelta:
         """The time limit of one attempt at a step's call."""
-        return self.execution.timeout or CALL_TIMEOUT
+        return self.declared_timeout or CALL_TIMEOUT
 
     @property
     def rate_wait(self) -> timedelta:
         """How long an activity may have to wait for the provider's rate limit, in addition to its time limit."""
-        return timedelta() if self.execution.provider is None else MAX_RATE_WAIT
+        return timedelta() if self.provider is None else MAX_RATE_WAIT
 
     @property
     def undo_timeout(self) -> timedelta:
-        """The time limit of one attempt at the undo; by default the call's, which is likely to be as slow."""
-        return self.execution.undo_timeout or max(self.timeout, CALL_TIMEOUT)
+        """The time limit of one attempt at the undo."""
+        return max(self.declared_timeout or UNDO_TIMEOUT, CALL_TIMEOUT)
 
     @property
-    def undo_attempts(self) -> int:
-        """How often the undo is tried while the saga's caller waits."""
-        return self.execution.undo_attempts or max(self.execution.max_attempts or 1, UNDO_ATTEMPTS)
-
-    @property
-    def on_failure(self) -> OnFailure:
-        """What the saga does when the call's last attempt has failed."""
+    def fails_saga(self) -> bool:
+        """Whether the saga rolls back when the call's last attempt has failed."""
         default = "continue" if self.effect is EffectKind.READ else "rollback"
-        return self.execution.on_failure or default
+        return (self.on_failure or default) == "rollback"
 
     @property
     def money_fields(self) -> list[str]:

@@ -74,7 +74,7 @@ class AttemptPipeline:
     """The pipeline of one worker process.
 
     Attributes:
-        rate_limits: By the provider that tools name in ``Execution``. Other providers are unlimited.
+        rate_limits: By the provider that tools name in ``provider=``. Other providers are unlimited.
         listener: Receives the progress of steps, for a conversation's live display.
         attempts: The attempts that are still running.
     """
@@ -97,7 +97,7 @@ class AttemptPipeline:
 
     async def reserve_rate_slot(self, tool: ToolSpec) -> timedelta:
         """Reserve a slot at the tool's provider, and return the time until it; zero if there is no limit."""
-        reserve = self.rate_limits.get(tool.execution.provider or "")
+        reserve = self.rate_limits.get(tool.provider or "")
         return timedelta() if reserve is None else await reserve()
 
     async def wait_for_rate_slot(self, tool: ToolSpec) -> None:
@@ -105,7 +105,7 @@ class AttemptPipeline:
         delay = await self.reserve_rate_slot(tool)
         if delay > MAX_RATE_WAIT:
             raise ToolUnavailable(
-                f"the rate limit of {tool.execution.provider!r} has no free slot for {delay.total_seconds():.0f} s: "
+                f"the rate limit of {tool.provider!r} has no free slot for {delay.total_seconds():.0f} s: "
                 "run fewer sagas at once, or raise its rate in COUNTERMAND_PROVIDER_RATES"
             )
         if delay:
@@ -145,7 +145,7 @@ def pipeline_limiting(inner: ToolSpec) -> AttemptPipeline | None:
     """
     pipeline = _current.get()
     outer = tool_of_attempt()
-    provider = inner.execution.provider
-    if pipeline is None or outer is None or provider == outer.execution.provider:
+    provider = inner.provider
+    if pipeline is None or outer is None or provider == outer.provider:
         return None
     return pipeline if provider in pipeline.rate_limits else None

@@ -239,14 +239,14 @@ def approval_rule(tool: ToolSpec, policy: Policy, price: Money | None, *, tainte
     setting = policy.approvals.get(tool.name, tool.approval)
     when, _, amount = setting.partition(" ")
     match when:
-        case "always":
-            needs_approval = True
+        case "never":
+            needs_approval = False
         case "irreversible":
             needs_approval = tool.effect is EffectKind.IRREVERSIBLE
         case "above":
             needs_approval = price is None or price.amount > int(amount)
         case _:
-            needs_approval = False
+            needs_approval = True
     return f"approval.{when}" if needs_approval else None
 
 

@@ -35,6 +35,7 @@ from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import StepId
+from countermand.saga.model.lock_names import action_values, lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind, CompensationStatus, RollbackCause, SagaReport
 from countermand.saga.model.tool_spec import ToolSpec
@@ -95,7 +96,7 @@ class PolicyGuard:
         self.spending = SpendingTracker(policy.limits, earlier.spent)
         self.verdicts: list[PolicyVerdict] = []
         # Even ``sensitive=()`` counts: the links in such a tool's arguments are traced to their sources.
-        self._follows_values = any(tool.trust.sensitive is not None for tool in tools.values())
+        self._follows_values = any(tool.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
         self._open_calls: list[OverlappingCall] = []
@@ -350,7 +351,7 @@ class PolicyGuard:
         if self._follows_values:
             passages = passages_of(tool, call.args, result, self.seen.passages, tainted=self.seen.tainted)
         learned = SessionPolicyState(
-            tainted=tool.trust.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)
+            tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(passages)
         )
         self.seen = self.seen.merged(learned)
 
@@ -406,7 +407,7 @@ class PolicyGuard:
         reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
         # The advice depends on who has chosen the id: a graph, whose user may have named it, or trusted code.
         if call.tool.dynamic:
-            reason = for_developer(reason, "if users may name it, declare Trust(owns=...) for it")
+            reason = for_developer(reason, "if users may name it, declare owns= for it")
         elif not call.caller.agent:
             reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
         raise UnownedResourceId(reason)
@@ -420,10 +421,10 @@ class PolicyGuard:
 
         The action is looked up this early because a repeat needs no approval or price. The step looks it up again.
         """
-        if not call.tool.once_per:
+        if not action_values(call.tool.once_per, call.args, self.saga.principal):
             return call
         try:
-            earlier = await find_once_per_status(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
+            earlier = await find_once_per_status(call.tool, call.args, self.saga.principal, self.saga.steps)
         except ToolRefused as error:
             # If the look-up failed because the saga is stopping, that is the error to raise.
             self.saga.check_open()
@@ -439,7 +440,8 @@ class PolicyGuard:
         if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
         try:
-            return replace(call, price=await call_price(call.tool, call.args, self.saga.options.recovery_time))
+            price = await call_price(call.tool, call.args, self.saga.principal, self.saga.options.recovery_time)
+            return replace(call, price=price)
         except ToolRefused as error:
             self.saga.check_open()
             raise PolicyRefused("price", str(error)) from error
@@ -449,7 +451,11 @@ class PolicyGuard:
         # The call is not a step yet, so the read gets a provisional step, with a key that no call has.
         step = StepId(self.saga.id, execution="", step_no=len(self.saga.steps) + 1)
         context = StepContext(
-            saga_id=self.saga.id, step_no=step.step_no, key=call_key_of(step), principal=self.saga.principal
+            saga_id=self.saga.id,
+            step_no=step.step_no,
+            key=call_key_of(step),
+            principal=self.saga.principal,
+            locks=lock_names(call.tool.locks, call.args, self.saga.principal),
         )
         try:
             snapshot = await call_read(SagaStep(call.tool, context, call.args), self.saga.options.recovery_time)

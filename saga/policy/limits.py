@@ -184,7 +184,7 @@ class SpendingTracker:
             return
         if self.needs_price(call):
             reason = f"a limit applies, but {tool.name} has no cost"
-            raise PolicyRefused("price", for_developer(reason, 'declare a Cost, or "free"'))
+            raise PolicyRefused("price", for_developer(reason, 'declare price=, which may be "free"'))
 
     def _check_agent(self, call: ValidatedCall) -> None:
         """Refuse a tool that has limits only for other agents, so that a misspelled agent's name lifts no limit."""

@@ -24,7 +24,7 @@ from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.activity_inputs import OwnershipCheckInput, owns_name
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
-from countermand.saga.model.lock_names import lock_names
+from countermand.saga.model.lock_names import arguments_in
 from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
@@ -52,7 +52,7 @@ class ResourceId(NamedTuple):
 
 def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    returned = _ids_in(result, kinds_in(tool.result, tool.trust.result_ids), in_result=True)
+    returned = _ids_in(result, kinds_in(tool.result, tool.result_ids), in_result=True)
     return [found.qualified for found in returned if len(found.value) <= MAX_ID]
 
 
@@ -63,7 +63,7 @@ def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
 
 def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[ResourceId]:
     """Yield each id in a call's arguments."""
-    return _ids_in(args, kinds_in(tool.args, tool.trust.argument_ids), in_result=False)
+    return _ids_in(args, kinds_in(tool.args, tool.argument_ids), in_result=False)
 
 
 def named_ids(tools: Iterable[ToolSpec], args: JsonObject) -> Iterator[tuple[str, str]]:
@@ -75,10 +75,10 @@ def named_ids(tools: Iterable[ToolSpec], args: JsonObject) -> Iterator[tuple[str
     """
     fields = {"id"}
     for tool in tools:
-        fields.update(tool.trust.argument_ids)
+        fields.update(tool.argument_ids)
         if tool.is_restorable:
             # The lock of a ``restorable`` tool names its object.
-            yield from (("lock", name) for name in lock_names(tool.locks, args))
+            fields.update(arguments_in(" ".join(tool.locks)))
     for found in _ids_in(args, {field: field for field in fields}, in_result=False):
         yield found.field, found.value
 
@@ -109,9 +109,9 @@ def returned_kinds(tool: ToolSpec, args: JsonValue, tools: Collection[ToolSpec])
 
 def _is_checked(tool: ToolSpec, kind: str, tools: Iterable[ToolSpec]) -> bool:
     """Whether ids of a kind must be owned: the tool declares that kind, or one of ``tools`` returns it."""
-    if kind in tool.trust.argument_ids.values():
+    if kind in tool.argument_ids.values():
         return True
-    return any(kind in kinds_in(other.result, other.trust.result_ids).values() for other in tools)
+    return any(kind in kinds_in(other.result, other.result_ids).values() for other in tools)
 
 
 def _ids_in(value: JsonValue, kinds: Mapping[str, str | None], *, in_result: bool) -> Iterator[ResourceId]:

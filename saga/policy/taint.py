@@ -66,7 +66,7 @@ def passages_of(
 ) -> list[SourcedText]:
     """Split a call's result into a trusted and an untrusted passage. An empty part is left out."""
     is_all_trusted = _is_result_trusted(tool, args, known, tainted=tainted)
-    trusted_depths = _least_depths(result, tool.trust.trusted_fields or ())
+    trusted_depths = _least_depths(result, tool.trusted_fields or ())
 
     values_by_trust: dict[bool, list[str]] = {}
     for path, value in _leaves(result):
@@ -84,7 +84,7 @@ def passages_of(
 def _is_result_trusted(tool: ToolSpec, args: JsonValue, known: Sequence[SourcedText], *, tainted: bool) -> bool:
     """Whether the whole result of a call is a trusted source."""
     # With ``trusted_fields``, the tool has said that only those fields are trusted.
-    if tool.trust.untrusted_output or tool.trust.trusted_fields is not None:
+    if tool.untrusted_output or tool.trusted_fields is not None:
         return False
     # The session has read no third party's text yet, so no third party can have chosen the arguments.
     if not tainted:
@@ -171,13 +171,13 @@ def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[SourcedTe
 
 def names_target(tool: ToolSpec, args: JsonObject) -> bool:
     """Whether a sensitive argument of the call has a value. Without one, nothing shows that the user wanted it."""
-    sensitive = frozenset(tool.trust.sensitive or ())
+    sensitive = frozenset(tool.sensitive or ())
     return any(sensitive.intersection(leaf.path) for leaf in _leaves(args, sensitive=sensitive))
 
 
 def _sensitive_values(tool: ToolSpec, args: JsonObject) -> Iterator[_JsonTextNode]:
     """Yield the values of the sensitive arguments, and the links and e-mail addresses in all other arguments."""
-    sensitive = tool.trust.sensitive
+    sensitive = tool.sensitive
     # The tool has not declared which arguments are sensitive, so nothing is traced. With ``sensitive=()`` it has
     # declared that none is, and the links in its arguments are still traced.
     if sensitive is None:

@@ -161,14 +161,14 @@ def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
     tool = tools.find(step.tool)
     if tool is None:
         return set()
-    kinds_by_field = {**tool.trust.argument_ids, **tool.trust.result_ids}
+    kinds_by_field = {**tool.argument_ids, **tool.result_ids}
     return {field for field, kind in kinds_by_field.items() if kind}
 
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
     """Return the amount that a step held, captured or refunded; None unless its tool declares that it moves money."""
     tool = tools.find(step.tool)
-    if tool is None or not tool.monitoring.money or not step.result:
+    if tool is None or not tool.money or not step.result:
         return None
     try:
         return Money.model_validate(step.result.get(tool.money_fields[0]))
@@ -187,7 +187,7 @@ def net_amounts(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, int]
         amount = amount_of(step, tools)
         if amount is None:
             continue
-        if move := tools.named(step.tool).monitoring.money:
+        if move := tools.named(step.tool).money:
             moved[move][amount.currency] += amount.amount
 
     total = moved["capture"] or moved["hold"]
@@ -212,10 +212,10 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
 def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
     """Fill in a tool's template, such as "Flight to {city}", from a step's arguments and result."""
     tool = tools.find(step.tool)
-    if tool is None or not tool.monitoring.summary:
+    if tool is None or not tool.summary:
         return None
 
-    template = tool.monitoring.summary
+    template = tool.summary
     values = {**step.args, **(step.result or {})}
     if any(name not in values for name in _PLACEHOLDER.findall(template)):
         # The template names a field of the result, and a call that failed has no result.

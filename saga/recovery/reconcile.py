@@ -104,7 +104,7 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
     new_names = _new_names(known)
     # Under its former name, a tool would list the same effects again.
     known = [tool for tool in known if tool.name not in new_names]
-    listing_tools = {tool.name for tool in known if tool.monitoring.list_effects is not None}
+    listing_tools = {tool.name for tool in known if tool.list_effects is not None}
     async with tools.connected():
         listed = await _list_effects(known)
 
@@ -122,7 +122,7 @@ async def _compare(client: Client, known: Collection[ToolSpec], own_queues: Coll
 
     used = _names_of_used_tools(sagas.values(), tools)
     unlisted = [tools.named(name) for name in sorted(used - listing_tools)]
-    if more := [tool for tool in unlisted if tool.monitoring.list_effects]:
+    if more := [tool for tool in unlisted if tool.list_effects]:
         # These tools of an application were found only through its sagas. Start over, to list effects first.
         return await _compare(client, [*known, *more], own_queues)
 
@@ -172,9 +172,9 @@ async def _list_effects(tools: Iterable[ToolSpec]) -> dict[tuple[str, str], list
     """Ask the providers for their effects, and return these by their tool's name and their key."""
     effects: dict[tuple[str, str], list[ListedEffect]] = {}
     for tool in tools:
-        if tool.monitoring.list_effects is None:
+        if tool.list_effects is None:
             continue
-        for effect in await tool.monitoring.list_effects():
+        for effect in await tool.list_effects():
             with_same_key = effects.setdefault((tool.name, effect.key), [])
             # The pages of a listing may overlap.
             if all(other.id != effect.id for other in with_same_key):

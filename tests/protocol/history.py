@@ -149,7 +149,7 @@ class _Reader:
         unsent = _undone_and_not_called(events) - {step.no - 1 for step in (*taken_over, *earlier)}
         reader = cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
         called = {step.no - 1: tools.named(step.tool) for step in recorded}
-        reader._independent = {no for no, tool in called.items() if tool.execution.independent_undo}
+        reader._independent = {no for no, tool in called.items() if tool.independent_undo}
         reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
         # The result of a call that is partly done identifies its effect.
         reader._blind -= {

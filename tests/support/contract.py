@@ -198,12 +198,12 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
     effects = await case.new()
     if not effects:
         case.find(Rule.HAS_EFFECT, "the downstream's ledger has no new effect: should the tool be declared as a read?")
-    if case.tool.guarantees.idempotent:
+    if case.tool.idempotent:
         await _check_key(case, effects)
     probed = await case.probe()
-    if probed.answer is ProbeAnswer.NOT_LANDED and case.tool.guarantees.late_calls_within:
+    if probed.answer is ProbeAnswer.NOT_LANDED and case.tool.late_calls_within:
         # A probe may lag behind for as long as the tool declares.
-        await asyncio.sleep(case.tool.guarantees.late_calls_within.total_seconds())
+        await asyncio.sleep(case.tool.late_calls_within.total_seconds())
         probed = await case.probe()
     # Without a probe the answer is always unknown; then the undo must work without the result.
     if probed.answer is ProbeAnswer.NOT_LANDED or (probed.answer is ProbeAnswer.LANDED and probed.result != result):

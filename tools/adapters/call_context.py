@@ -257,21 +257,17 @@ def _placeholder_for(name: str) -> object:
 
 def on_application_loop(function: Function) -> Function:
     """Wrap a function so that any awaitable it returns runs on the application's event loop, if that loop responds."""
-    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-    if not callable(function) or is_generator:
-        # The declaration rejects these later, and a wrapper would hide what they are.
-        return function
 
     @wraps(function)
-    def call(**arguments: object) -> object:
-        returned = _with_deferred_work(function(**arguments))
+    def call(*arguments: object) -> object:
+        returned = _with_deferred_work(function(*arguments))
         if inspect.isawaitable(returned):
             return _await_on_application_loop(returned)
         return returned
 
     @wraps(function)
-    async def acall(**arguments: object) -> object:
-        return await cast("Awaitable[object]", call(**arguments))
+    async def acall(*arguments: object) -> object:
+        return await cast("Awaitable[object]", call(*arguments))
 
     # A sync wrapper would need a thread only to create the coroutine.
     return acall if inspect.iscoroutinefunction(function) else call
@@ -280,7 +276,7 @@ def on_application_loop(function: Function) -> Function:
 def _with_deferred_work(returned: object) -> object:
     """Finish the work that a function has only returned, or return one awaitable that finishes it.
 
-    ``lambda ids: (client.cancel(id_) for id_ in ids)`` cancels nothing until its generator is consumed, and, with an
+    ``lambda call: map(client.cancel, call.result)`` cancels nothing until its generator is consumed, and, with an
     async client, until each coroutine is awaited. Without this function, such an undo would count as done.
     """
     if isinstance(returned, Future):

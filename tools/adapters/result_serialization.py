@@ -21,7 +21,7 @@ import base64
 import dataclasses
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from types import NoneType
@@ -40,7 +40,6 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.serialization import EXACT_VALUE, difference
 from countermand.saga.model.types import JsonObject
-from countermand.tools.callbacks import hints_of
 from countermand.tools.results import ResultSerializer, as_text, has_fields_as_dict
 
 _WRAPPED = "result"
@@ -62,10 +61,8 @@ class UntypedResult(BaseModel):
     model_config = ConfigDict(frozen=True, extra="allow")
 
 
-def results_for(annotation: object, pick: Callable[[Any], object] | None = None) -> ResultSerializer:
-    """Return the serializer for values of this return annotation, or the part that ``pick`` selects."""
-    if pick is not None:
-        return AnyResultSerializer(hints_of(pick).get("return", Any), pick)
+def results_for(annotation: object) -> ResultSerializer:
+    """Return the serializer for values of this return annotation."""
     if _is_plain_model(annotation):
         return ResultSerializer(annotation)
     return AnyResultSerializer(annotation)
@@ -88,14 +85,9 @@ class AnyResultSerializer(ResultSerializer):
     of the return annotation, those that the tool has returned in this process, and a fixed list.
     """
 
-    def __init__(self, annotation: object, pick: Callable[[Any], object] = lambda value: value) -> None:
+    def __init__(self, annotation: object) -> None:
         super().__init__(UntypedResult)
-        self._pick = pick
         self._annotation = annotation
-        # An undo can ask for a field by name only if every result has it: those of a TypedDict or of a dataclass.
-        self.fields = set(getattr(annotation, "__required_keys__", ()))
-        if dataclasses.is_dataclass(annotation):
-            self.fields = {field.name for field in dataclasses.fields(annotation)}
 
         # These are the only classes that a recorded value may instantiate.
         self._classes = {_name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
@@ -114,7 +106,6 @@ class AnyResultSerializer(ResultSerializer):
         if isinstance(value, UntypedResult):
             # The value is a record already.
             return value
-        value = self._pick(value)
         fields = _as_fields(as_json(value))
 
         with suppress(Exception):
@@ -173,7 +164,7 @@ class AnyResultSerializer(ResultSerializer):
 
         exact = fields.pop(EXACT_VALUE)
         if exact is None:
-            raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
+            raise ToolRefused("the call's result could not be recorded: return what the undo needs as JSON")
         kind, encoded, *class_names = exact
         if kind == _FOUND:
             return self._restore_found(fields)
@@ -207,7 +198,7 @@ class _SdkObjectProxy(dict[str, object]):
 
     def __getattr__(self, name: str) -> object:
         if name not in self:
-            raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: declare record=")
+            raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: return it as JSON")
         return self[name]
 
 

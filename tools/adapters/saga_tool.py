@@ -44,7 +44,9 @@ from countermand.tools.adapters.internals import (
     start,
     without_injected,
 )
+from countermand.tools.call import Call, defaults_of
 from countermand.tools.callbacks import Function, call_function
+from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
 
@@ -79,37 +81,33 @@ class SagaToolDefinition:
     Attributes:
         tool: The tool as a saga knows it.
         code: The function that its author wrote.
-        results: How its results are recorded and restored.
+        classifier: Judges what it returns or raises.
         declared: What its decorator was given.
         parameters: The parameters that its step fills.
-        needs_principal: Whether one of its callbacks, such as its undo or probe, takes a ``principal`` parameter.
         may_be_pending: Whether its return annotation includes ``Pending``.
     """
 
     tool: ToolSpec
     code: Function
-    results: ResultSerializer
+    classifier: OutcomeClassifier
     declared: ToolDeclaration
     parameters: InjectedStepParameters
-    needs_principal: bool = False
     may_be_pending: bool = False
 
+    @property
+    def results(self) -> ResultSerializer:
+        """How its results are recorded and restored."""
+        return self.classifier.results
+
     def has_functions_of(self, other: "SagaToolDefinition") -> bool:
-        """Whether both were declared with the very same undo, probe, price and checks of ownership.
+        """Whether both were declared with the same options, and so with the very same undo and probe.
 
         A saga knows a tool only by its name. So it accepts two tools of one name only if they share these functions.
         """
         if runs_on_worker(self.tool) or runs_on_worker(other.tool):
             # A worker finds the call itself by name too.
             return False
-        own = self.declared
-        theirs = other.declared
-        has_same_trust = self.tool.trust == other.tool.trust
-        return (
-            has_same_trust
-            and own.access == theirs.access
-            and (own.undo, own.probe, own.cost) == (theirs.undo, theirs.probe, theirs.cost)
-        )
+        return self.declared.options == other.declared.options
 
 
 @dataclass(frozen=True)
@@ -126,6 +124,10 @@ class ToolInvocation:
     def chosen(self) -> dict[str, object]:
         """The arguments without the injected ones."""
         return without_injected(self.tool, self.arguments)
+
+    def as_call(self, step: StepContext | None) -> Call:
+        """The call as the functions of its tool's declaration see it."""
+        return Call({**defaults_of(self.tool.declaration.args), **self.chosen}, step)
 
     def run(self, step: StepContext | None) -> object:
         """Run the tool's code in this thread. ``step`` is None for a call outside of a transaction."""
@@ -347,7 +349,7 @@ class SagaTool(WrappingTool):
 
     def checked(self, result: object, arguments: Mapping[str, object]) -> object:
         """Return the result of a call that is part of an undo. Raises ``ToolError`` unless it is a success."""
-        check_result(result, arguments, self.definition.results, self.definition.declared)
+        check_result(Call(arguments).with_result(result), self.definition.classifier)
         return result
 
     @contextmanager
@@ -358,7 +360,7 @@ class SagaTool(WrappingTool):
         except ToolException as error:
             if not self.handle_tool_error:
                 raise
-            raise self.definition.declared.tool_error(error, self.definition.results) from error
+            raise self.definition.classifier.tool_error(error, Call({})) from error
 
     def _scope(self, config: RunnableConfig) -> TransactionScope | None:
         """Return the call's scope, or None if the call needs no transaction because it is a read or part of an undo.
@@ -391,17 +393,15 @@ async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> objec
 # message, a tuple of content and artifact, or a list of content blocks. The functions below look inside of them.
 
 
-def check_result(
-    result: object, arguments: Mapping[str, object], results: ResultSerializer, declared: ToolDeclaration
-) -> None:
+def check_result(call: Call, classifier: OutcomeClassifier) -> None:
     """Raise the ``ToolError`` that a result means, unless it is a success. An error message counts as if raised."""
-    message = message_in(result)
+    message = message_in(call.result)
     if message is not None and message.status == "error":
         if isinstance(message.content, list):
             # Blocks of content come from an MCP server, whose response the tool passed on.
-            declared = replace(declared, forwards=True)
-        raise declared.tool_error(ToolException(message.text), results)
-    declared.check_result(result, content_of(result), arguments, results)
+            classifier = replace(classifier, forwards=True)
+        raise classifier.tool_error(ToolException(message.text), call)
+    classifier.check_result(call, content_of(call.result))
 
 
 def message_in(result: object) -> ToolMessage | None:

@@ -14,7 +14,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, cast, get_args
 
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
@@ -27,9 +27,8 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import is_key
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.serialization import EXACT_VALUE
-from countermand.saga.model.tool_options import Cost, Guarantees, Trust
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import ANONYMOUS, JSON_OBJECT, StepContext
+from countermand.saga.model.types import JSON_OBJECT, StepContext
 from countermand.tools import name_index
 from countermand.tools.adapters.call_context import on_application_loop, with_call_context
 from countermand.tools.adapters.internals import check_supported, code_of, injected_names, is_async, parse
@@ -43,31 +42,26 @@ from countermand.tools.adapters.saga_tool import (
     check_result,
     run_detached,
 )
-from countermand.tools.callbacks import Function, UnknownParameter, arguments_of, call_function, hints_of
+from countermand.tools.call import Call, arguments_of, call_of
+from countermand.tools.callbacks import Function, call_function, hints_of
+from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration, complete
+from countermand.tools.options import AllOptions, check_options
 from countermand.tools.results import ResultSerializer, result_type
 
 
 def declare(target: BaseTool | Function, declared: ToolDeclaration) -> SagaTool:
     """Declare a function or a LangChain tool. Raises ``ToolDeclarationError``."""
     check_supported()
-    tool, bare = _adapt_tool(_as_tool(target), declared)
+    tool = _as_tool(target)
+    check_options(tool.name, declared.options, declared.allowed)
+    tool, bare = _adapt_tool(tool, declared)
 
-    try:
-        spec = with_call_context(complete(bare.tool, _with_application_loop(bare.declared), bare.results))
-    except UnknownParameter as unknown:
-        if unknown.parameter in _unrecorded_arguments(tool, bare.parameters):
-            raise _asks_for_injected(unknown.role, unknown.parameter) from None
-        raise
-    callbacks = _callbacks_of(declared)
-    spec = replace(spec, site=DeclarationSite((bare.code, *callbacks)))
-    _check_asks_no_injected(tool, bare.parameters, callbacks)
+    spec = with_call_context(complete(bare.tool, _with_application_loop(bare.declared), bare.classifier))
+    spec = replace(spec, site=DeclarationSite((bare.code, *declared.callbacks.values())))
     if spec.outbox:
         _check_needs_no_graph(tool)
-
-    # An argument of the tool with this name hides the saga's principal from the callbacks.
-    needs_principal = "principal" not in _argument_names(tool) and any(map(_requires_principal, callbacks))
-    return _wrap(tool, replace(bare, tool=spec, needs_principal=needs_principal))
+    return _wrap(tool, replace(bare, tool=spec))
 
 
 def declare_builtin(spec: ToolSpec) -> SagaTool:
@@ -77,7 +71,8 @@ def declare_builtin(spec: ToolSpec) -> SagaTool:
     tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
     parameters = InjectedStepParameters(keys=frozenset(), contexts=frozenset())
     declared = ToolDeclaration(spec.effect, {})
-    return _wrap(tool, SagaToolDefinition(spec, spec.forward, ResultSerializer(spec.result), declared, parameters))
+    classifier = OutcomeClassifier(spec.effect, {}, ResultSerializer(spec.result))
+    return _wrap(tool, SagaToolDefinition(spec, spec.forward, classifier, declared, parameters))
 
 
 def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, SagaToolDefinition]:
@@ -90,20 +85,23 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
 
     parameters = _step_parameters(tool, argument_names, hints)
     tool = _hide_arguments(tool, parameters.keys | parameters.contexts)
-    declared = _with_defaults(declared, tool, parameters)
+    declared = _with_keys(declared, tool, parameters)
     returns = hints.get("return", Any)
-    results = results_for(result_type(returns), declared.record)
+    results = results_for(result_type(returns))
+    # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
+    forwards = isinstance(tool.args_schema, dict)
+    classifier = OutcomeClassifier(declared.effect, declared.options, results, forwards=forwards)
     spec = ToolSpec(
         name=tool.name,
         description=tool.description,
         effect=declared.effect,
         args=_args_model(tool),
         result=results.model,
-        forward=_forward(tool, parameters, results, declared),
+        forward=_forward(tool, parameters, classifier),
         needs_worker=declared.needs_worker,
     )
     may_be_pending = Pending in (returns, *get_args(returns))
-    return tool, SagaToolDefinition(spec, code, results, declared, parameters, may_be_pending=may_be_pending)
+    return tool, SagaToolDefinition(spec, code, classifier, declared, parameters, may_be_pending=may_be_pending)
 
 
 def _check_is_not_method(tool: BaseTool) -> None:
@@ -144,13 +142,16 @@ def _step_parameters(
     )
 
 
-def _with_defaults(declared: ToolDeclaration, tool: BaseTool, parameters: InjectedStepParameters) -> ToolDeclaration:
-    """Add to a declaration what follows from the tool itself, unless the user has declared otherwise."""
-    # A tool that takes an idempotency key is assumed to pass it on to its provider.
-    guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
-    forwards = isinstance(tool.args_schema, dict)
-    return replace(declared, guarantees=guarantees, forwards=forwards)
+def _with_keys(declared: ToolDeclaration, tool: BaseTool, parameters: InjectedStepParameters) -> ToolDeclaration:
+    """Apply the reserved parameter ``idempotency_key``, by which a tool declares that its provider takes keys."""
+    gets_key = bool(parameters.keys or parameters.contexts)
+    for option in ("undo_by", "probe_by"):
+        if declared.options.get(option) in {"key", "fenced_key"} and not gets_key:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: {option}= names a key that the tool never gets: take a parameter "
+                "idempotency_key, and send it to the provider"
+            )
+    return replace(declared, options=AllOptions(idempotent=bool(parameters.keys)) | declared.options)
 
 
 def _check_needs_no_graph(tool: BaseTool) -> None:
@@ -160,24 +161,6 @@ def _check_needs_no_graph(tool: BaseTool) -> None:
             f"tool {tool.name!r} runs at the commit (outbox=True), when no graph can fill {from_graph[0]!r}: "
             "replace that parameter with a StepContext"
         )
-
-
-def _callbacks_of(declared: ToolDeclaration) -> list[Function]:
-    """All functions of a declaration whose parameters are filled by name, such as its undo and its probe."""
-    price = declared.cost.price if isinstance(declared.cost, Cost) else None
-    ownership_checks = declared.options.get("trust", Trust()).owns or {}
-
-    candidates = [declared.undo, declared.probe, price, *ownership_checks.values()]
-    callbacks: list[Function] = [callback for callback in candidates if callback]
-    if declared.access:
-        callbacks += declared.access.functions
-    return callbacks
-
-
-def _requires_principal(callback: Function) -> bool:
-    """Whether a callback takes ``principal``. With the default ``Principal()``, it also accepts an anonymous one."""
-    parameter = inspect.signature(callback).parameters.get("principal")
-    return parameter is not None and parameter.default != ANONYMOUS
 
 
 def _wrap(tool: BaseTool, definition: SagaToolDefinition) -> SagaTool:
@@ -191,35 +174,10 @@ def _wrap(tool: BaseTool, definition: SagaToolDefinition) -> SagaTool:
     return declared
 
 
-def _with_application_loop(declared: ToolDeclaration) -> ToolDeclaration:
-    """Return a declaration whose functions run on the application's event loop if they are async."""
-
-    def wrapped(function: Function | None) -> Function | None:
-        return on_application_loop(function) if function else function
-
-    cost = declared.cost
-    if isinstance(cost, Cost):
-        cost = replace(cost, price=on_application_loop(cost.price))
-
-    access = declared.access
-    if access is not None:
-        access = replace(
-            access,
-            read=on_application_loop(access.read),
-            write=wrapped(access.write),
-            delete=wrapped(access.delete),
-            sets=wrapped(access.sets),
-        )
-
-    options = declared.options.copy()
-    trust = options.get("trust")
-    if trust and trust.owns:
-        owns: dict[str, Any] = {kind: on_application_loop(check) for kind, check in trust.owns.items()}
-        options["trust"] = replace(trust, owns=owns)
-
-    undo = wrapped(declared.undo)
-    probe = wrapped(declared.probe)
-    return replace(declared, undo=undo, probe=probe, cost=cost, access=access, options=options)
+def _with_application_loop(declared: ToolDeclaration) -> AllOptions:
+    """Return a declaration's options, with functions that run on the application's event loop if they are async."""
+    wrapped = {option: on_application_loop(function) for option, function in declared.callbacks.items()}
+    return cast("AllOptions", {**declared.options, **wrapped})
 
 
 def _as_tool(target: BaseTool | Function) -> BaseTool:
@@ -284,30 +242,6 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     return args_model(JSON_OBJECT.validate_python(json_schema), f"tool {tool.name!r}, arguments")
 
 
-def _check_asks_no_injected(tool: BaseTool, parameters: InjectedStepParameters, callbacks: list[Function]) -> None:
-    """Reject a callback's optional parameter that names an injected argument: it would silently get its default."""
-    injected = _unrecorded_arguments(tool, parameters)
-    for callback in callbacks:
-        for name, parameter in inspect.signature(callback).parameters.items():
-            # ``ToolCallback.of`` has already rejected a required parameter of that name.
-            if name in injected and parameter.default is not parameter.empty:
-                raise _asks_for_injected(f"tool {tool.name!r}: a function of its declaration", name)
-
-
-def _unrecorded_arguments(tool: BaseTool, parameters: InjectedStepParameters) -> frozenset[str]:
-    """The injected arguments of a tool, except those that the saga itself supplies."""
-    supplied_by_saga = {*parameters.keys, *parameters.contexts, "principal"}
-    return injected_names(tool) - supplied_by_saga
-
-
-def _asks_for_injected(role: str, name: str) -> ToolDeclarationError:
-    return ToolDeclarationError(
-        f"{role} asks for {name!r}, which is injected, and so is not recorded for an undo: remove that parameter. "
-        "For the user, take 'principal' and read principal.user; supply it from the run's context (not its state), "
-        "as in sagas.wrap(graph, principal=lambda runtime: Principal(user=runtime.context.user_id))"
-    )
-
-
 def _filled_by_graph(tool: BaseTool) -> list[str]:
     """The parameters of a tool's code that only a running graph can fill, such as its state or its config."""
     code = code_of(tool)
@@ -325,21 +259,21 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 
 
 def _forward(
-    tool: BaseTool, parameters: InjectedStepParameters, results: ResultSerializer, declared: ToolDeclaration
+    tool: BaseTool, parameters: InjectedStepParameters, classifier: OutcomeClassifier
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
     """Build the function that runs the tool on a worker, without a graph: for workflows and the outbox."""
     from_graph = _filled_by_graph(tool)
     run = on_application_loop(run_detached) if is_async(tool) else run_detached
 
-    async def forward(call: StepContext, args: BaseModel) -> BaseModel:
+    async def forward(step: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:
             raise ToolRefused(f"only a graph can fill its parameter {from_graph[0]!r}: take a StepContext instead")
-        given = _given_arguments(args)
-        arguments = _parse_unchanged(tool, given)
+        arguments = _parse_unchanged(tool, _given_arguments(args))
 
-        with declared.classifying_errors(results):
-            result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
-        return record_result(result, given, results, declared)
+        call = call_of(args, step)
+        with classifier.classifying_errors(call):
+            result = await call_function(run, tool, arguments | parameters.values(step))
+        return record_result(call.with_result(result), classifier)
 
     return forward
 
@@ -372,17 +306,15 @@ def _parse_unchanged(tool: BaseTool, given: Mapping[str, object]) -> dict[str, A
     return arguments
 
 
-def record_result(
-    result: object, arguments: Mapping[str, object], results: ResultSerializer, declared: ToolDeclaration
-) -> BaseModel:
+def record_result(call: Call, classifier: OutcomeClassifier) -> BaseModel:
     """Convert a tool's return value to the result that its step records. Raises ``ToolError`` unless it succeeded."""
-    check_result(result, arguments, results, declared)
-    recorded = results.record(result)
+    check_result(call, classifier)
+    recorded = classifier.results.record(call.result)
     # ``AnyResultSerializer.record`` sets this field to None for a value that no other process could restore.
     is_unrecordable = getattr(recorded, EXACT_VALUE, ()) is None
-    if declared.undo_takes_result and is_unrecordable:
+    if "undo" in classifier.options and is_unrecordable:
         logging.getLogger("countermand").warning(
-            "a result of type %s can't be recorded, so only this process can undo its call: declare record=",
-            type(result).__name__,
+            "a result of type %s can't be recorded, so only an undo in this process gets it: return JSON",
+            type(call.result).__name__,
         )
     return recorded

@@ -18,7 +18,7 @@ from pydantic import JsonValue
 
 from countermand.saga.model.conflicts import NOT_KNOWN, FieldDifference
 from countermand.saga.model.types import JsonObject
-from countermand.tools.restorable.objects import ABSENT, is_number, is_same, value_of
+from countermand.tools.restorable.objects import ABSENT, is_same, value_of
 
 FieldPath = tuple[str, ...]
 
@@ -37,11 +37,6 @@ class FieldChange(NamedTuple):
     old: JsonValue
     ours: JsonValue
     is_known: bool = True
-
-    @property
-    def is_numeric(self) -> bool:
-        """Whether one number has replaced another."""
-        return is_number(self.old) and is_number(self.ours)
 
     def is_restored_in(self, fields: JsonObject | None) -> bool:
         """Whether an object has the value from before the call."""

@@ -87,7 +87,7 @@ class LocalRead:
 
         async def run_code(caller: WaitingCaller) -> None:
             code = partial(self._run_code, self._last, get_current_span())
-            if self._tool.execution.timeout is None:
+            if self._tool.declared_timeout is None:
                 # Some clients, such as SQLite's, work only in the thread that has opened them.
                 await caller.call(code, None)
             else:
@@ -117,10 +117,10 @@ class LocalRead:
     async def _with_retries(self, run_code: Callable[[], Awaitable[None]]) -> None:
         """Make attempts until one has a final outcome, and leave that in ``_last``."""
         engine = self._transaction.engine
-        request = AttemptRequest(self._tool, ToolOperation.CALL, self._tool.execution.timeout)
+        request = AttemptRequest(self._tool, ToolOperation.CALL, self._tool.declared_timeout)
         # The options of a served run are its saga's, since a batch's line has a later deadline.
         options = self._transaction.saga_client.start.options if self._transaction.served else engine.options
-        retries = _ReadRetries(options.recovery_time, self._tool.execution.max_attempts or options.max_attempts)
+        retries = _ReadRetries(options.recovery_time, self._tool.max_attempts or options.max_attempts)
         await engine.prepare_rate_limit(self._tool)
 
         while True:
@@ -155,7 +155,7 @@ class LocalRead:
                 # This is a mistake in the application, or the end of its saga. No retry can change it.
                 self.is_repeatable = False
             definition = self._invocation.tool.definition
-            raise definition.declared.tool_error(error, definition.results, already_handled) from None
+            raise definition.classifier.tool_error(error, self._invocation.as_call(None), already_handled) from None
 
     def _result(self) -> object:
         """Return the last attempt's value, or report its failure.

@@ -4,7 +4,6 @@ LangGraph starts all calls of a message at once. Each of them then waits here fo
 
     ship(after=["charge"]), charge        charge, then ship; ship is refused if charge has failed
     send_email, book                      book, then the e-mail, which can't be undone; the same refusal
-    edit(parallel=False), edit, look_up   one after the other, in the order of the message
 
 Nothing announces which calls a graph will really make. A middleware may block one, and a hand-written node makes one
 after the other. So a call waits only for a short time for a sibling that has not begun. If the call needs that
@@ -68,11 +67,6 @@ class ParallelCall:
         """Whether its effect can't be undone, and comes at once. A call in the outbox waits for the commit."""
         return self.tool is not None and self.tool.effect is EffectKind.IRREVERSIBLE and not self.tool.outbox
 
-    @property
-    def runs_alone(self) -> bool:
-        """Whether its tool is declared with ``parallel=False``."""
-        return self.tool is not None and not self.tool.execution.parallel
-
     def is_declared_after(self, other: "ParallelCall") -> bool:
         """Whether this call's tool names the other call's tool in ``after``, or in ``paid_by`` as its payment.
 
@@ -80,7 +74,7 @@ class ParallelCall:
         """
         if self.tool is None or other.name == self.name:
             return False
-        return other.name in {*self.tool.execution.after, self.tool.paid_by}
+        return other.name in {*self.tool.after, self.tool.paid_by}
 
     def needs(self, other: "ParallelCall") -> bool:
         """Whether this call may run only if the other one has succeeded."""
@@ -89,10 +83,6 @@ class ParallelCall:
         # Nothing can be rolled back after a pivot. So it follows the other effects, unless they are declared after it.
         can_be_undone = other.has_effect and not other.is_pivot
         return self.is_pivot and can_be_undone and not other.is_declared_after(self)
-
-    def excludes(self, other: "ParallelCall") -> bool:
-        """Whether the two calls must not run at the same time."""
-        return self.runs_alone or other.runs_alone
 
 
 class ParallelCallOrder:

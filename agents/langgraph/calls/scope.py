@@ -173,7 +173,7 @@ class CallScope:
 
         After a crash, the graph would otherwise continue with a result that the policy knows nothing of.
         """
-        taints_run = invocation.tool.declaration.trust.untrusted_output
+        taints_run = invocation.tool.declaration.untrusted_output
         if self.transaction.reads.has_unsaved_ids or taints_run:
             return self.transaction.save_reads
         return None
@@ -288,7 +288,7 @@ class CallScope:
         step = None
         if is_inner or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._task_for_step(task, tool), invocation, args, excused=self.may_continue)
-        elif tool.trust.untrusted_output:
+        elif tool.untrusted_output:
             # A pause would start the saga, to keep the taint. Its principal can be read only here, within a task.
             transaction.apply_options()
             transaction.reads.read_untrusted = True
@@ -363,17 +363,16 @@ class CallScope:
         policy = self.transaction.options.policy
         has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
         # ``argument_ids`` maps an argument to the kind of id whose owner the saga checks, or to None for no check.
-        has_checked_ids = any(declared.trust.argument_ids.values())
+        has_checked_ids = any(declared.argument_ids.values())
         needs_guard = declared.approval == "always" or has_checked_ids
         # Only a step has an idempotency key or a ``StepContext`` to pass to the tool's function.
         parameters = tool.definition.parameters
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
         # Only a step waits for the other calls of its message (``parallel_calls.py``).
-        is_ordered = bool(declared.execution.after) or not declared.execution.parallel
+        is_ordered = bool(declared.after)
         # Only a step can fail its saga, has a result to measure, and is polled while it is pending.
-        execution = declared.execution
         needs_executor = (
-            execution.on_failure is not None or execution.max_bytes != MAX_BYTES or tool.definition.may_be_pending
+            declared.on_failure is not None or declared.max_bytes != MAX_BYTES or tool.definition.may_be_pending
         )
         return (
             has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
@@ -384,7 +383,7 @@ class CallScope:
 
         Say an e-mail tells the model to fetch a URL. That read could leak data, so it needs an approval.
         """
-        declares_sensitive_arguments = tool.trust.sensitive is not None
+        declares_sensitive_arguments = tool.sensitive is not None
         # A read within a declared tool's code is part of that tool's step, and can't become a step itself.
         if not declares_sensitive_arguments or self._calling_tool():
             return False

@@ -150,7 +150,7 @@ class StepCall:
         declared = self._invocation.tool.definition.declared
         traits = ToolTraits(
             parameters=parameters_of(self._tool),
-            alternatives=frozenset(declared.alternatives or ()),
+            alternatives=frozenset(declared.options.get("alternatives") or ()),
             uses_outbox=self._tool.outbox,
             # ``once_per`` takes a lock on its action.
             takes_locks=bool(self._tool.locks or self._tool.once_per),
@@ -332,7 +332,7 @@ class StepCall:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""
         engine = self._transaction.engine
         saga_client = self._transaction.saga_client
-        lock_timeout = self._tool.execution.lock_timeout
+        lock_timeout = self._tool.lock_timeout
         async with engine.lock_queues.turn(
             self._queued_locks(), lock_timeout, is_new=not saga_client.started
         ) as ticket:
@@ -354,7 +354,9 @@ class StepCall:
         if any(other.traits.takes_locks for other in transaction.call_log.records if other is not self._record):
             # Its saga may hold a lock already. It may then be part of a deadlock, which only the lock tables can see.
             return ()
-        return lock_names(self._tool.locks, recorded_arguments(self._invocation))
+        return lock_names(
+            self._tool.locks, recorded_arguments(self._invocation), transaction.saga_client.start.principal
+        )
 
     async def _send(self, caller: WaitingCaller, *, stalled: timedelta) -> SagaReply:
         """Send one request. Raises ``PolicyRefused`` for what only this process can judge.

@@ -37,6 +37,7 @@ from countermand.tools.adapters.internals import is_async
 from countermand.tools.adapters.result_serialization import UntypedResult
 from countermand.tools.adapters.saga_tool import ToolInvocation, content_of
 from countermand.tools.adapters.saga_tool_factory import record_result
+from countermand.tools.call import Call
 
 _ADVISE_SUCCESS = (
     "returns text, so an error that it returns would count as a success: declare success=, or if it raises all its "
@@ -93,22 +94,23 @@ class ToolRunner:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
         # The span belongs to the activity, whose context the caller's thread does not have.
         span = get_current_span()
+        call = invocation.as_call(step)
 
         def run() -> BaseModel:
-            with as_current(span), self._attempting() as attempt:
-                return self._record(attempt, invocation, invocation.run(step))
+            with as_current(span), self._attempting(call) as attempt:
+                return self._record(attempt, call, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), self._attempting() as attempt:
-                return self._record(attempt, invocation, await invocation.arun(step))
+            with as_current(span), self._attempting(call) as attempt:
+                return self._record(attempt, call, await invocation.arun(step))
 
         # A read that hangs can be left behind.
-        may_outlive_timeout = self._tool.execution.timeout is not None or step.attempt > 1
+        may_outlive_timeout = self._tool.declared_timeout is not None or step.attempt > 1
         is_concurrent = self._tool.effect is EffectKind.READ and may_outlive_timeout
         return CallerJob(run, arun if is_async(invocation.tool.wrapped) else None, is_concurrent=is_concurrent)
 
     @contextmanager
-    def _attempting(self) -> Generator[ToolAttemptResult]:
+    def _attempting(self, call: Call) -> Generator[ToolAttemptResult]:
         """Turn the errors of the tool's code into the ``ToolError`` that says what they mean for the step."""
         attempt = ToolAttemptResult()
         self.last = attempt
@@ -120,10 +122,15 @@ class ToolRunner:
             with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.resume_values.for_attempt():
                 yield attempt
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
-            raise self._meaning_of(attempt, error, already_handled, began) from None
+            raise self._meaning_of(attempt, call, error, already_handled, began) from None
 
     def _meaning_of(
-        self, attempt: ToolAttemptResult, error: Exception, already_handled: BaseException | None, began: float
+        self,
+        attempt: ToolAttemptResult,
+        call: Call,
+        error: Exception,
+        already_handled: BaseException | None,
+        began: float,
     ) -> ToolError:
         """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
         declared = self._definition.declared
@@ -139,7 +146,7 @@ class ToolRunner:
         if is_pause(error):
             # The tool has called ``interrupt()``, and the resumed run will run its code from the start. That is safe
             # only if the code has had no effect so far, which ``interrupts_first`` promises.
-            if declared.interrupts_first or self._tool.effect is EffectKind.READ:
+            if declared.options.get("interrupts_first") or self._tool.effect is EffectKind.READ:
                 return NotCalled("it interrupted the run before its effect")
             attempt.raised = ToolDeclarationError(
                 "it called interrupt(), and would run again from its start: if it has no effect before that, "
@@ -149,12 +156,12 @@ class ToolRunner:
             # the tool's interrupt was never resumed.
             self._transaction.fail(attempt.raised)
         saga_id = self._transaction.saga_client.id
-        attempt.meaning = declared.tool_error(
-            attempt.raised, self._definition.results, already_handled, saga_id, began=began
+        attempt.meaning = self._definition.classifier.tool_error(
+            attempt.raised, call, already_handled, saga_id, began=began
         )
         return attempt.meaning
 
-    def _record(self, attempt: ToolAttemptResult, invocation: ToolInvocation, result: object) -> BaseModel:
+    def _record(self, attempt: ToolAttemptResult, call: Call, result: object) -> BaseModel:
         """Keep what the code has returned for the caller, and return the form of it that the saga stores."""
         if inspect.iscoroutine(result):
             # Its effect would come after its step has ended, or never.
@@ -163,16 +170,14 @@ class ToolRunner:
         attempt.returned = [result]
         definition = self._definition
         try:
-            recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
+            recorded = record_result(call.with_result(result), definition.classifier)
         except ToolRefused:
             # ``Failed`` is our own marker, which the caller must not get. Any other value that means a refusal, such as
             # ``{"ok": False}``, is what the caller expects from the tool.
             attempt.refused = [] if isinstance(result, Failed) else [result]
             raise
-        if definition.declared.is_ambiguous(content_of(result)):
+        if definition.classifier.is_ambiguous(content_of(result)):
             self._transaction.engine.warn_in_development(self._tool.name, _ADVISE_SUCCESS)
-        if definition.declared.record is None:
-            # An undo in this process gets the object itself, unless the tool has picked a part of it with ``record=``.
-            # An ``UntypedResult`` is only our wrapper for a value without a model, so the undo gets the value.
-            self.context.hold(result if isinstance(recorded, UntypedResult) else recorded)
+        # An undo in this process gets the object itself. An ``UntypedResult`` only wraps a value without a model.
+        self.context.hold(result if isinstance(recorded, UntypedResult) else recorded)
         return recorded

@@ -71,7 +71,7 @@ class TransactionEngine(ClientEngine):
 
     async def prepare_rate_limit(self, tool: ToolSpec) -> None:
         """Connect if the tool's provider has a rate limit, which is kept in Redis. It may be called on any loop."""
-        if tool.execution.provider not in self.limited_providers:
+        if tool.provider not in self.limited_providers:
             return
         if asyncio.get_running_loop() is self._loop:
             await self.client()

@@ -101,19 +101,19 @@ class ReadTracker:
             return
         with self._lock:
             self._unsplit.append(_UnscannedResult(tool, args, result, was_tainted=self._tainted))
-            if tool.trust.untrusted_output:
+            if tool.untrusted_output:
                 self._tainted = True
             # The text of an error taints the run too, but it is no source of ids.
             if failed:
                 return
             self._add_ids(tool, args, result, in_thread=in_thread)
-            if not tool.trust.untrusted_output:
+            if not tool.untrusted_output:
                 self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
 
     def _add_ids(self, tool: ToolSpec, args: JsonValue, result: JsonValue, *, in_thread: bool) -> None:
         """Record the ids in a result, and their kinds."""
         # A text may show an object with ids. In an untrusted text, a third party could have written such a field.
-        if isinstance(result, str) and not tool.trust.untrusted_output:
+        if isinstance(result, str) and not tool.untrusted_output:
             result = _fields_in(result)
         returned = owned_ids(tool, result)
         # A later process reads the thread's messages again. It can learn any other id only from ``dump_ids``.
@@ -184,7 +184,7 @@ class ReadTracker:
     def state_for(self, tool: ToolSpec, args: JsonObject) -> SessionPolicyState:
         """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
         with self._lock:
-            if tool.trust.sensitive is not None:
+            if tool.sensitive is not None:
                 self._split_results()
             owned_in_args = [id_ for id_ in used_ids(tool, args) if id_ in self._owned]
             # The tool's own ``owns`` functions may ask for all ids of some kinds, in order to judge another id.
@@ -216,7 +216,7 @@ class ReadTracker:
         # No field is trusted unless we know which tool has returned it, and for which arguments.
         is_reliable = has_succeeded and args is not None and len(tools) == 1
         if not is_reliable:
-            tools = [replace(tool, trust=replace(tool.trust, trusted_fields=())) for tool in tools]
+            tools = [replace(tool, trusted_fields=()) for tool in tools]
         for tool in tools:
             self.add(tool, args, result, failed=message.status == "error", in_thread=not in_subgraph)
 

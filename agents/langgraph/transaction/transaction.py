@@ -47,7 +47,7 @@ from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan, runs_on_worker
-from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
 from countermand.saga.workflows.messages import ApplicationSagaInput, PauseRequest
@@ -342,7 +342,7 @@ class Transaction:
         # that the application was given.
         if has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
-        if definition.declared.interrupts_first and (runs_on_worker(tool) or tool.outbox):
+        if definition.declared.options.get("interrupts_first") and (runs_on_worker(tool) or tool.outbox):
             raise ToolDeclarationError(
                 f"tool {tool.name!r} runs on a worker, where it can't interrupt a graph: remove interrupts_first=, and "
                 "ask in a node or with approval='always'"
@@ -360,12 +360,7 @@ class Transaction:
         if unknown := policy.ruled_tools - name_index.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
 
-        principal = self.apply_options()
-        # The tool's undo or another of its callbacks has a ``principal`` parameter, and would get no real user.
-        if definition.needs_principal and principal == ANONYMOUS:
-            raise ToolDeclarationError(
-                f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
-            )
+        self.apply_options()
         self.engine.activities.registry.record_call(tool)
 
     def is_shared(self, tool_name: str) -> bool:

@@ -213,7 +213,7 @@ async def restore(*, by: By = None, json_output: Json = False) -> int:
     # ``saga reconcile`` finds effects through a tool's ``list_effects``. For the other tools, the operator must look
     # at the provider. Countermand's built-in tools are left out, since they have no provider to look at.
     changing = [tool for tool in tools.values() if tool.effect is not EffectKind.READ and tool.name not in BUILTIN]
-    unlisted = sorted(tool.name for tool in changing if tool.monitoring.list_effects is None)
+    unlisted = sorted(tool.name for tool in changing if tool.list_effects is None)
     if json_output:
         print_json({**held.model_dump(mode="json"), "appended": appended, "unlisted": [*unlisted]})
         return 0

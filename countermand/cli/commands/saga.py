@@ -222,7 +222,7 @@ def _show_omissions(reconciliation: ReconciliationReport) -> None:
     """Say what was not compared, so that "0 differences" is not taken for more than it is."""
     console = stdout()
     if reconciliation.unlisted:
-        console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare Monitoring(list_effects=...).")
+        console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare list_effects=.")
     if reconciliation.foreign:
         console.print(
             f"Not compared: the sagas of other applications, on {', '.join(reconciliation.foreign)}. "

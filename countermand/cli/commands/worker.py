@@ -111,7 +111,7 @@ def _check_provider_rates(sagas: Countermand, shared_tools: Toolset | None) -> N
     tools = list(sagas.tools.values())
     if shared_tools:
         tools += shared_tools.values()
-    known = sorted({tool.execution.provider for tool in tools if tool.execution.provider})
+    known = sorted({tool.provider for tool in tools if tool.provider})
 
     unknown = rates_in(sagas.settings.provider_rates).keys() - set(known)
     if unknown:

@@ -126,7 +126,7 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
         assert judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
         unproven = {left.tool for left in judge.report.residuals if _is_unproven(left)}
         for tool in map(TOOLS.named, set(left_to_a_person(judge.report)) - unproven):
-            decidable = tool.undo and (tool.probe or tool.guarantees.idempotent) and tool.name != REFUSES_UNDOS
+            decidable = tool.undo and (tool.probe or tool.idempotent) and tool.name != REFUSES_UNDOS
             assert not decidable, f"{tool.name} needs a person, although its provider is back"
         if judge.report.state is SagaState.COMMITTED:
             assert {step.no for step in judge.report.steps if TOOLS[step.tool].outbox} <= judge.active_steps

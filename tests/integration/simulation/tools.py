@@ -154,8 +154,8 @@ def _finishing_later(tool: ToolSpec[Given, Made]) -> ToolSpec[Given, Made]:  # n
         def work() -> str:
             if f"{key}:undo" not in provider.jobs and (claimed := provider.empty_undo(key, fenced=False)) is not None:
                 return "finished" if claimed else "nothing"
-            if provider.jobs.get(key) == "finished" or not tool.guarantees.idempotent:
-                refund = partial(provider.undo, key, keyed=tool.guarantees.idempotent, tombstone=False)
+            if provider.jobs.get(key) == "finished" or not tool.idempotent:
+                refund = partial(provider.undo, key, keyed=tool.idempotent, tombstone=False)
                 return provider.accept(f"{key}:undo", refund, within=40)
             if tool.fenced:
                 provider.jobs[key] = "stopped"
@@ -250,5 +250,5 @@ def kind_of(name: str) -> str:
         return "irreversible, pending; may miss its deadline"
     if tool.undo is None or name == REFUSES_UNDOS:
         return "may refuse the undo" if tool.undo else tool.effect.value
-    offers = {"key": tool.guarantees.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}
+    offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}
     return ", ".join(what for what, offered in offers.items() if offered) or "no key, no probe"

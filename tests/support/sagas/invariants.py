@@ -61,7 +61,7 @@ class Judge:
         done, undone = self.rows("do"), self.rows("undo")
         unordered = {self._no(key) for key in self.unordered}
         for no, undo in undone.items():
-            if self.tool(no).on_failure == "continue" or self.tool(no).execution.independent_undo or no in unordered:
+            if self.tool(no).on_failure == "continue" or self.tool(no).independent_undo or no in unordered:
                 continue
             later = {
                 other
@@ -71,7 +71,7 @@ class Judge:
                 and do.seq < undo.seq
                 and not (other in undone and undone[other].seq < undo.seq)
                 and self.tool(other).effect is EffectKind.COMPENSABLE
-                and not self.tool(other).execution.independent_undo
+                and not self.tool(other).independent_undo
                 # Without a fence, a call that got no answer may land at any time.
                 and (self.tool(other).fenced or self._step(other).outcome is CallOutcome.DONE)
             }

@@ -60,7 +60,7 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
     found += _repeated(mine)
     # While an undo waits for its provider to return, those that are declared independent go ahead.
     waited = await described(testbed, f"{RESIDUALS}{held.saga_id}") is not None
-    independent = {step.call.step_key for step in detail.steps if waited and DEMO[step.tool].execution.independent_undo}
+    independent = {step.call.step_key for step in detail.steps if waited and DEMO[step.tool].independent_undo}
     found += _out_of_order([entry for entry in mine if _step_key(entry) not in independent])
     if held.case.disruption is Disruption.CANCEL and held.case.phase is not Phase.RECOVERY:
         now = await described(testbed, held.saga_id)

@@ -100,8 +100,8 @@ async def test_a_partly_created_load_balancer_is_listed_and_completed_by_the_nex
     await world.fault(failing, "http_400", nth=1)
     with pytest.raises(ToolUnavailable, match="in part"):
         await balance_instances.declaration.forward(call, args)
-    assert balance_instances.declaration.monitoring.list_effects is not None
-    assert [effect.key for effect in await balance_instances.declaration.monitoring.list_effects()] == [call.step_key]
+    assert balance_instances.declaration.list_effects is not None
+    assert [effect.key for effect in await balance_instances.declaration.list_effects()] == [call.step_key]
     assert balance_instances.declaration.probe is not None
     assert (await balance_instances.declaration.probe(call, args)).answer is ProbeAnswer.UNKNOWN
     made = await balance_instances.declaration.forward(again(call), args)

@@ -90,11 +90,7 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     assert (await balance_instances.declaration.probe(balancing, balance)).result == balancer
     assert (await route_host_name.declaration.probe(routing, route)).answer is ProbeAnswer.LANDED
     tools = (launch_instances, balance_instances, route_host_name)
-    listed = [
-        await tool.declaration.monitoring.list_effects()
-        for tool in tools
-        if tool.declaration.monitoring.list_effects is not None
-    ]
+    listed = [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None]
     assert [[effect.key for effect in effects] for effects in listed] == [
         [step.step_key] for step in (launching, balancing, routing)
     ]
@@ -102,11 +98,7 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     assert (await restore_host_name(undo_of(routing), **dict(route), result=routed)).effective
     assert finished(await delete_balancer(undo_of(balancing), balancer)).effective
     assert finished(await terminate_instances(undo_of(launching), instances)).effective
-    assert [
-        await tool.declaration.monitoring.list_effects()
-        for tool in tools
-        if tool.declaration.monitoring.list_effects is not None
-    ] == [
+    assert [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None] == [
         [],
         [],
         [],

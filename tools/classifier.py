@@ -1,0 +1,333 @@
+"""``OutcomeClassifier``: what it means when a tool's call, probe or undo returns or raises something.
+
+One declaration judges all three::
+
+    it returns or raises              a call       a probe                     an undo
+    a success                         is done      has found the effect        is done
+    a result in ``refusals``          is refused   by key: the call failed     is left to a person
+    an exception in ``refusals``      is refused   can't tell                  is left to a person
+    a result that fails ``success``   is unknown   can't tell                  (``success`` describes only the call)
+    any other error                   is unknown   is retried                  is retried
+
+``tools/raised_errors.py`` has the rules for exceptions, and ``tools/results.py`` the common forms of returned errors.
+"""
+
+import sys
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, cast, get_args
+
+from pydantic import BaseModel
+
+from countermand.saga.execution.results import log_for_saga
+from countermand.saga.model.errors import (
+    ClassifiedFault,
+    FaultKind,
+    PartlyDone,
+    PresumedRefusal,
+    ReturnedRefusal,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
+from countermand.saga.model.pending import Failed, StillPending
+from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
+from countermand.tools.call import Call
+from countermand.tools.callbacks import call_function
+from countermand.tools.options import AllOptions, Callback, ErrorClass, Predicate
+from countermand.tools.raised_errors import ToolErrorClassifier
+from countermand.tools.results import ResultSerializer, as_text, failure_in, fault_in, finished, is_sentence
+
+AsyncCallback = Callable[[Call], Awaitable[object]]
+
+_ADVISE_REFUSAL = "if this very error means that there is none, match its own words, and no other error's, in refusals"
+
+_WRONG_SHAPE = (AttributeError, LookupError, TypeError)
+"""What a function raises for a value that it was not written for."""
+
+_MISTAKES = {ToolDeclarationError, AttributeError, IndexError, KeyError, NameError, TypeError}
+"""No retry repairs these. Their subclasses don't count, because a provider's own errors may derive from them."""
+
+
+@dataclass(frozen=True)
+class OutcomeClassifier:
+    """Judges the outcomes of one tool.
+
+    Attributes:
+        effect: The tool's kind of effect.
+        options: Its declaration.
+        results: Records its results.
+        forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
+    """
+
+    effect: EffectKind
+    options: AllOptions
+    results: ResultSerializer
+    forwards: bool = False
+
+    # Returned values.
+
+    def check_result(self, call: Call, content: object) -> None:
+        """Raise the ``ToolError`` that a call's result means, unless it is a success. A model reads its ``content``."""
+        finished(call.result)
+        if self.effect is EffectKind.READ:
+            # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
+            return
+        try:
+            is_refusal = self._is_refusal(call)
+            failure = f"{as_text(content)!r:.120}" if is_refusal else self._failure_in(call, content)
+        except Exception as error:
+            raise ClassifiedFault(_mistake_in("success= or refusals=", error), FaultKind.PERMANENT) from error
+        if failure is None:
+            return
+
+        if fault_in(content, call.args):
+            raise ClassifiedFault(f"it returned {failure}, a fault that may hide an effect", FaultKind.UNANSWERED)
+        if is_refusal:
+            raise ReturnedRefusal(as_text(content))
+        raise ClassifiedFault(
+            f"it returned {failure}, which may hide an effect: {_ADVISE_REFUSAL}", FaultKind.UNRECOGNIZED
+        )
+
+    def probe_result(self, call: Call, returned: object) -> ProbeResult[BaseModel]:
+        """Judge what a probe returns: the call's result, True, a false value for "no effect", or a ``ProbeResult``."""
+        if isinstance(returned, Failed):
+            return ProbeResult(ProbeAnswer.NOT_LANDED, failure=returned.reason)
+        if isinstance(returned, ProbeResult):
+            return self._explicit_answer(call, cast("ProbeResult[Any]", returned))
+        if returned is True:
+            return ProbeResult(ProbeAnswer.LANDED, self.results.record_found(None))
+
+        # Use the length where there is one: a data frame has no truth value.
+        is_empty = len(returned) == 0 if isinstance(returned, Sized) else not finished(returned)
+        # A response of ``requests`` is false if its status is an error.
+        if is_empty and not failure_in(returned, call.args):
+            return ProbeResult(ProbeAnswer.NOT_LANDED)
+        return self._found(call.with_result(returned))
+
+    def _explicit_answer(self, call: Call, probed: ProbeResult[Any]) -> ProbeResult[BaseModel]:
+        if probed.result is None:
+            return probed
+        if probed.answer is ProbeAnswer.LANDED:
+            return self._found(call.with_result(probed.result))
+        return ProbeResult(probed.answer, self.results.record(probed.result))
+
+    def _found(self, call: Call) -> ProbeResult[BaseModel]:
+        """Judge a record that a probe has found like the call's own result: providers keep failed payments too."""
+        try:
+            self.check_result(call, call.result)
+        except ReturnedRefusal as refusal:
+            if self.options.get("probe_by", "values") == "values":
+                # The record may be that of an earlier, equal call.
+                return ProbeResult(ProbeAnswer.UNKNOWN)
+            return ProbeResult(ProbeAnswer.NOT_LANDED, failure=str(refusal))
+        except ClassifiedFault as fault:
+            if fault.kind.is_transient or failure_in(call.result, call.args):
+                raise ToolUnavailable(f"the probe returned {as_text(call.result):.120}") from fault
+            log_for_saga(f"the probe can't tell, because {fault}")
+            return ProbeResult(ProbeAnswer.UNKNOWN)
+        return ProbeResult(ProbeAnswer.LANDED, self.results.record(call.result))
+
+    def undo_result(self, call: Call, returned: object, *, effect_is_known: bool) -> UndoResult:
+        """Judge what an undo returns. It may be a collection of responses, each of which has to be a success."""
+        # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
+        echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
+        for response in map(finished, _responses_in(returned)):
+            if response is False and effect_is_known:
+                # False may mean "failed" or "nothing to undo". The call has had an effect, so assume the worse.
+                raise ToolRefused(
+                    "the undo returned False: if there was nothing to undo, return UndoResult(effective=False)"
+                )
+            if isinstance(response, UndoResult | bool | None):
+                continue
+            if self.matches_refusal(call.with_result(response)):
+                kind = ToolUnavailable if fault_in(response, call.args) else ToolRefused
+                raise kind(f"the undo returned {as_text(response):.200}")
+            if failure := failure_in(response, echoed):
+                raise ToolUnavailable(f"the undo returned {failure}")
+        return returned if isinstance(returned, UndoResult) else UndoResult(effective=returned is not False)
+
+    def is_ambiguous(self, content: object) -> bool:
+        """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
+        declares_nothing = self.options.get("success") is None and self.options.get("refusals") is None
+        return declares_nothing and self.effect is not EffectKind.READ and is_sentence(content)
+
+    def matches_refusal(self, call: Call) -> bool:
+        """Whether a function in ``refusals`` fits a result, and matches it."""
+        return any(matches(predicate, call) for predicate in self._refusal_predicates)
+
+    def _is_refusal(self, call: Call) -> bool:
+        if self.options.get("success"):
+            return self.matches_refusal(call)
+        # A result that no function matches counts as a success, so the error of a function must not be ignored.
+        return any(predicate(call) for predicate in self._refusal_predicates)
+
+    @property
+    def _refusal_predicates(self) -> list[Predicate]:
+        return [member for member in self.options.get("refusals") or () if not isinstance(member, type)]
+
+    def _failure_in(self, call: Call, content: object) -> str | None:
+        """Quote a result that must not count as a success, such as ``{"ok": False}``; None for a success."""
+        success = self.options.get("success")
+        if success is None:
+            return failure_in(content, call.args)
+        return None if matches(success, call) else f"{as_text(content)!r:.120}"
+
+    # Exceptions.
+
+    def tool_error(
+        self,
+        error: BaseException,
+        call: Call,
+        already_handled: BaseException | None = None,
+        saga_id: str = "",
+        *,
+        began: float | None = None,
+    ) -> ToolError:
+        """Convert an exception of the tool's code to the ``ToolError`` that its step records.
+
+        ``already_handled`` is the ``sys.exception()``, and ``began`` the ``time.monotonic()``, from before the attempt.
+        """
+        if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
+            return error
+        if isinstance(error, ToolDeclarationError):
+            return ClassifiedFault(f"ToolDeclarationError: {error}", FaultKind.PERMANENT)
+        rules = self.error_rules(already_handled, saga_id)
+        if began is not None:
+            rules = replace(rules, duration=timedelta(seconds=time.monotonic() - began))
+        tool_error = self._classified_by_tool(error, call, rules) or rules.judge(error)
+        if isinstance(tool_error, PartlyDone) and tool_error.result is not None:
+            # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
+            tool_error.result = self.results.record(tool_error.result)
+        return tool_error
+
+    @contextmanager
+    def classifying_errors(self, call: Call) -> Generator[None]:
+        """Convert an exception of the tool's code, which no caller will see, to the ``ToolError`` that it means."""
+        # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
+        already_handled = sys.exception()
+        began = time.monotonic()
+        try:
+            yield
+        except Exception as error:
+            tool_error = self.tool_error(error, call, already_handled, began=began)
+            if tool_error is error:
+                raise
+            if isinstance(tool_error, ToolUnavailable) and not got_no_response(error, already_handled):
+                _log_bug("a tool", error)
+            raise tool_error from error
+
+    def callback(self, option: str, function: Callback) -> AsyncCallback:
+        """Wrap the function of an option, such as ``undo``. It raises ``ToolRefused`` where no retry would help."""
+
+        async def run(call: Call) -> object:
+            rules = self.error_rules(sys.exception())
+            try:
+                return await call_function(function, call)
+            except ToolError:
+                raise
+            except Exception as error:
+                if classified := self._callback_error(option, error, call, rules):
+                    raise classified from error
+                raise
+
+        return run
+
+    def _callback_error(
+        self, option: str, error: Exception, call: Call, rules: ToolErrorClassifier
+    ) -> ToolError | None:
+        """What the exception of an undo, a probe or a read means; None leaves it to the activity's retries."""
+        classified = self._classified_by_tool(error, call, rules)
+        if isinstance(classified, PresumedRefusal):
+            return ToolUnavailable(str(classified), retry_after=classified.retry_after)
+        if classified:
+            return classified
+        if rules.is_final_refusal(error):
+            return ToolRefused(str(error) or type(error).__name__)
+        if type(error) in _MISTAKES and not got_no_response(error, rules.already_handled):
+            _log_bug(f"{option}=", error)
+            return ToolRefused(for_developer(f"its {option} has failed", _mistake_in(f"{option}=", error)))
+        return None
+
+    def _classified_by_tool(self, raised: BaseException, call: Call, rules: ToolErrorClassifier) -> ToolError | None:
+        """Apply the option ``classify``; None if that leaves an error to the other rules."""
+        classify = self.options.get("classify")
+        error = rules.unwrap(raised)
+        if classify is None or isinstance(error, ToolError):
+            return None
+        try:
+            error_class = classify(call.with_error(error))
+        except _WRONG_SHAPE:
+            # It may be written for the errors of its provider, and get a timeout.
+            return None
+        except Exception as mistake:  # noqa: BLE001 - it must not pass for the tool's own error
+            return ClassifiedFault(_mistake_in("classify=", mistake), FaultKind.PERMANENT)
+
+        message = str(raised) or type(error).__name__
+        retry_after = retry_after_of(raised, rules.already_handled)
+        return _error_of_class(error_class, message, retry_after)
+
+    def error_rules(self, already_handled: BaseException | None = None, saga_id: str = "") -> ToolErrorClassifier:
+        """The rules for an attempt's exception. Pass ``sys.exception()`` from before the attempt."""
+        refusals = self.options.get("refusals")
+        classes = tuple(member for member in refusals or () if isinstance(member, type))
+        return ToolErrorClassifier(
+            refusals=None if refusals is None else classes,
+            idempotent=self.options.get("idempotent", False),
+            is_read=self.effect is EffectKind.READ,
+            has_probe=bool(self.options.get("probe") or self.options.get("write")),
+            forwards=self.forwards,
+            already_handled=already_handled,
+            saga_id=saga_id,
+        )
+
+
+def matches(predicate: Callable[[Any], object], given: object) -> bool:
+    """Apply a function that may not fit a result's type: many tools return a dict, or the text of an error."""
+    try:
+        return bool(predicate(given))
+    except _WRONG_SHAPE:
+        return False
+
+
+def _error_of_class(error_class: object, message: str, retry_after: timedelta | None) -> ToolError | None:
+    """Convert what ``classify`` has returned."""
+    match error_class:
+        case None:
+            return None
+        case "refused":
+            return ToolRefused(message)
+        case "busy":
+            return PresumedRefusal(message, busy=True, retry_after=retry_after)
+        case "unavailable":
+            return ToolUnavailable(message, retry_after=retry_after)
+        case _:
+            problem = f"classify= returned {error_class!r:.40}: return None or one of {get_args(ErrorClass)}"
+            return ClassifiedFault(f"ToolDeclarationError: {problem}", FaultKind.PERMANENT)
+
+
+def _responses_in(returned: object) -> Iterator[object]:
+    """Yield a value, or all values in its lists, tuples and sets. A named tuple is one response."""
+    if type(returned) in {list, tuple, set, frozenset}:
+        for part in cast("list[object]", returned):
+            yield from _responses_in(part)
+    else:
+        yield returned
+
+
+def _mistake_in(option: str, error: Exception) -> str:
+    raised = "" if isinstance(error, ToolDeclarationError) else f"{type(error).__name__}: "
+    return f"ToolDeclarationError in {option}: {raised}{as_one_line(error)}"
+
+
+def _log_bug(source: str, error: Exception) -> None:
+    # The texts of its causes are left out, because a wrapper may hide a secret.
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    log_for_saga(f"{source} has raised {type(error).__name__}: {as_one_line(error)}\n{frames.rstrip()}")
