@@ -8,9 +8,8 @@ from time import perf_counter
 import httpx2
 from pydantic import JsonValue
 
-from countermand import StepContext, ToolRefused
+from countermand import Call, StepContext, ToolRefused
 from countermand.saga.model.idempotency_keys import parse_key, saga_digest
-from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
 from countermand.tools.decorators import compensable
 from tests.support.plans import Plan, PlannedStep
@@ -94,53 +93,59 @@ def undo_ms(saga: str) -> float:
 # -- the same as tools -------------------------------------------------------------------------------------------------
 
 
-async def _no_probe(_call: StepContext) -> ProbeResult[Made]:
+async def _no_probe(_call: Call) -> ProbeResult[Made]:
     """Never called, since no step ends as unknown."""
     return ProbeResult(ProbeAnswer.UNKNOWN)
 
 
-async def _undo_pay(call: StepContext, _result: Made | None) -> UndoResult:
-    await void(call.step_key, call.key)
+async def _undo_pay(call: Call) -> UndoResult:
+    await void(call.key, call.step.key)
     return UndoResult(effective=True)
 
 
 @compensable(
     undo=_undo_pay,
+    undo_by="fenced_key",
     probe=_no_probe,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def bench_pay(call: StepContext, order: str) -> Made:
     """Authorize the payment."""
     return await pay(call.key, order)
 
 
-async def _undo_provision(call: StepContext, _result: Made | None) -> UndoResult:
-    await terminate(call.step_key, call.key)
+async def _undo_provision(call: Call) -> UndoResult:
+    await terminate(call.key, call.step.key)
     return UndoResult(effective=True)
 
 
 @compensable(
     undo=_undo_provision,
+    undo_by="fenced_key",
     probe=_no_probe,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def bench_provision(call: StepContext, order: str) -> Made:
     """Create the server."""
     return await provision(call.key, order)
 
 
-async def _undo_route(call: StepContext, _result: Made | None) -> UndoResult:
-    await unregister(call.step_key, call.key)
+async def _undo_route(call: Call) -> UndoResult:
+    await unregister(call.key, call.step.key)
     return UndoResult(effective=True)
 
 
 @compensable(
     undo=_undo_route,
+    undo_by="fenced_key",
     probe=_no_probe,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def bench_route(call: StepContext, order: str) -> Made:
     """Register the DNS record; always refused."""

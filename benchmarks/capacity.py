@@ -118,7 +118,7 @@ async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
         history = await history_of(plain := compensable(undo=cancel)(book))
         figures["one_write"] = load_of(history)
         # This saga also starts the workflow of its lock.
-        await history_of(compensable(undo=cancel, locks="city:{city}")(book))
+        await history_of(compensable(undo=cancel, locks="city:{args.city}")(book))
         MIX.writes = 3
         figures["three_writes"] = load_of(await history_of(plain))
         with closing(AuditLog.in_folder(folder, database=database, salts=database)) as log:

@@ -24,6 +24,7 @@ from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from typing_extensions import override
 
 from countermand import (
+    Call,
     Countermand,
     ProbeResult,
     SagaRolledBack,
@@ -144,26 +145,26 @@ def plain_tools(api: Api) -> list[Any]:
 
 
 def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four tools
-    async def remove(item: str) -> None:
-        await api.send("DELETE", item)
+    async def remove(call: Call) -> None:
+        await api.send("DELETE", call.args["item"])
 
-    async def remove_by_key(item: str, call_key: str) -> None:  # noqa: ARG001 - an item has only one key
-        await api.send("DELETE", item)
+    async def remove_by_key(call: Call) -> None:  # noqa: ARG001 - an item has only one key
+        await api.send("DELETE", call.args["item"])
 
-    async def find(item: str) -> str | ProbeResult[Any] | None:
-        parts = await api.send("GET", item)
+    async def find(call: Call) -> str | ProbeResult[Any] | None:
+        parts = await api.send("GET", call.args["item"])
         if 0 < len(parts) < len(PARTS):
             return ProbeResult(ProbeAnswer.INCOMPLETE)
         return "added" if parts else None
 
-    async def read(item: str) -> dict[str, str]:
-        parts = await api.send("GET", item)
+    async def read(call: Call) -> dict[str, str]:
+        parts = await api.send("GET", call.args["item"])
         return {part: "booked" if part in parts else "free" for part in PARTS}
 
-    async def write(item: str, value: dict[str, str]) -> None:
-        await api.send("DELETE", item, [*value])
+    async def write(call: Call) -> None:
+        await api.send("DELETE", call.args["item"], [*call.value])
 
-    @compensable(undo=remove_by_key)
+    @compensable(undo=remove_by_key, undo_by="key")
     async def with_key(item: str, idempotency_key: str) -> str:
         """Add an item."""
         return await api.send("POST", item, key=idempotency_key)
@@ -175,7 +176,7 @@ def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four 
         return await api.send("POST", item, [part for part in PARTS if part not in existing])
 
     # The contenders share their Temporal namespace, and so their locks.
-    @restorable(read=read, write=write, locks=contender + ":{item}")
+    @restorable(read=read, write=write, locks=contender + ":{args.item}")
     async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
         """Update an item."""
         return await api.send("PUT", item)

@@ -17,7 +17,7 @@ from uuid import uuid4
 from keys import create_keys
 from temporalio.client import Client
 
-from countermand import Execution, FrozenModel, Policy, SagaState, Toolset, compensable
+from countermand import FrozenModel, Policy, SagaState, Toolset, compensable
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.worker import build_worker
 from countermand.saga import AuditLog, SagaOptions
@@ -25,7 +25,7 @@ from countermand.testing.servers import temporal_local
 from tests.support.plans import Plan, PlannedSaga, PlannedStep, PlansPlugin
 
 CONCURRENCY = 32
-PATIENT = Execution(timeout=timedelta(minutes=2))
+PATIENT = timedelta(minutes=2)
 
 
 class Item(FrozenModel):
@@ -34,13 +34,13 @@ class Item(FrozenModel):
     no: int
 
 
-@compensable(undo=lambda: None, execution=PATIENT)
+@compensable(undo=lambda _: None, timeout=PATIENT)
 async def ordinary(no: int) -> Item:
     """Do nothing."""
     return Item(no=no)
 
 
-@compensable(undo=lambda: None, locks="item:{no}", execution=PATIENT)
+@compensable(undo=lambda _: None, locks="item:{args.no}", timeout=PATIENT)
 async def locking(no: int) -> Item:
     """Do nothing, under a lock."""
     return Item(no=no)

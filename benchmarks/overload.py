@@ -32,6 +32,7 @@ from langchain_core.tools import StructuredTool
 from own_graph import application, timed
 
 from countermand import (
+    Call,
     Cost,
     Countermand,
     Limit,
@@ -62,7 +63,7 @@ SOLD: list[str] = []
 RECOVERED = threading.Event()
 
 
-def refund() -> None:
+def refund(_call: Call) -> None:
     SOLD.pop()
 
 
@@ -83,7 +84,7 @@ def tool_for(scenario: str) -> SagaTool:
     return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 
 
-@compensable(undo=lambda: RECOVERED.wait())  # noqa: PLW0108 - an undo's parameters are matched by name
+@compensable(undo=lambda _: RECOVERED.wait())  # noqa: PLW0108 - an undo's parameters are matched by name
 async def hold(show: str) -> str:
     """Hold a ticket at a provider whose undos hang."""
     return show

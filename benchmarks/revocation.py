@@ -17,7 +17,7 @@ from pathlib import Path
 import httpx
 from keys import create_keys
 
-from countermand import Countermand, Selection, restorable
+from countermand import Call, Countermand, Selection, restorable
 from countermand.saga.history.runs import describe_workflow
 from countermand.settings import Settings
 from countermand.testing import temporal_local
@@ -27,15 +27,15 @@ REQUEST_COUNTER = re.compile(r'^temporal_(?:long_)?request_total{.*operation="(\
 LABELS: dict[int, dict[str, str]] = {}
 
 
-def read_labels(number: int) -> dict[str, str]:
-    return dict(LABELS[number])
+def read_labels(call: Call) -> dict[str, str]:
+    return dict(LABELS[call.args["number"]])
 
 
-def write_labels(number: int, value: dict[str, str]) -> None:
-    LABELS[number].update(value)
+def write_labels(call: Call) -> None:
+    LABELS[call.args["number"]].update(call.value)
 
 
-@restorable(read=read_labels, write=write_labels)
+@restorable(read=read_labels, write=write_labels, locks="number:{args.number}")
 def relabel(number: int, label: str) -> None:
     """Label an issue."""
     LABELS[number]["label"] = label

@@ -12,9 +12,9 @@ from temporalio import workflow
 from temporalio.worker import Worker
 
 from countermand import (
+    Call,
     CountermandPlugin,
     FrozenModel,
-    Guarantees,
     ProbeResult,
     SagaRolledBack,
     StepContext,
@@ -71,23 +71,23 @@ class Route(FrozenModel):
     hostname: str
 
 
-async def refund_charge(call: StepContext, _result: Receipt | None) -> UndoResult:
+async def refund_charge(call: Call) -> UndoResult:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
         return client.as_undone(
-            await client.undo("payments.refund", UndoResponse[payments.RefundAnswer], call.step_key, call.key)
+            await client.undo("payments.refund", UndoResponse[payments.RefundAnswer], call.key, call.step.key)
         )
     except client.Refused as refused:
         if refused.code != "payment_not_captured":
             raise
     return client.as_undone(
-        await client.undo("payments.void", UndoResponse[payments.Payment], call.step_key, derive_key(call.key, "void"))
+        await client.undo("payments.void", UndoResponse[payments.Payment], call.key, derive_key(call.step.key, "void"))
     )
 
 
-async def find_payment(call: StepContext) -> ProbeResult[Receipt]:
+async def find_payment(call: Call) -> ProbeResult[Receipt]:
     """Check whether the charge landed. An authorized payment may still be about to be captured."""
-    authorized = await client.probe("payments.authorize", call.step_key, payments.Payment, _receipt)
+    authorized = await client.probe("payments.authorize", call.key, payments.Payment, _receipt)
     if authorized.result is None:
         return authorized
     payment = await client.read("payments.get_payment", payments.Payment, id=authorized.result.payment_id)
@@ -96,9 +96,11 @@ async def find_payment(call: StepContext) -> ProbeResult[Receipt]:
 
 @compensable(
     undo=refund_charge,
+    undo_by="fenced_key",
     probe=find_payment,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 @tool(args_schema=ChargePayment)
 async def charge_payment(call: StepContext, order_id: str, amount: int) -> Receipt:
@@ -111,23 +113,25 @@ async def charge_payment(call: StepContext, order_id: str, amount: int) -> Recei
     )
 
 
-async def terminate_server(call: StepContext, _result: Server | None) -> UndoResult:
+async def terminate_server(call: Call) -> UndoResult:
     """Terminate the server."""
     return client.as_undone(
-        await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.step_key, call.key)
+        await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.key, call.step.key)
     )
 
 
-async def find_server(call: StepContext) -> ProbeResult[Server]:
+async def find_server(call: Call) -> ProbeResult[Server]:
     """Check whether the call created a server."""
-    return await client.probe("cloud.create_cluster", call.step_key, cloud.Cluster, _server)
+    return await client.probe("cloud.create_cluster", call.key, cloud.Cluster, _server)
 
 
 @compensable(
     undo=terminate_server,
+    undo_by="fenced_key",
     probe=find_server,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def provision_server(call: StepContext, order_id: str) -> Server:
     """Provision a small server in eu-west."""
@@ -135,21 +139,23 @@ async def provision_server(call: StepContext, order_id: str) -> Server:
     return _server(await client.execute("cloud.create_cluster", cloud.Cluster, request, key=call.key))
 
 
-async def unregister_domain(call: StepContext, _result: Route | None) -> UndoResult:
+async def unregister_domain(call: Call) -> UndoResult:
     """Remove the record."""
-    return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.step_key, call.key))
+    return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.key, call.step.key))
 
 
-async def find_route(call: StepContext) -> ProbeResult[Route]:
+async def find_route(call: Call) -> ProbeResult[Route]:
     """Check whether the call wrote its record."""
-    return await client.probe("dns.register", call.step_key, dns.Registered, _route)
+    return await client.probe("dns.register", call.key, dns.Registered, _route)
 
 
 @compensable(
     undo=unregister_domain,
+    undo_by="fenced_key",
     probe=find_route,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def register_domain(call: StepContext, order_id: str, server_id: str) -> Route:
     """Create the host name's record; refused if the name already has one."""

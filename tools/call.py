@@ -54,16 +54,16 @@ class Call(Generic[ResultT]):
         )
 
     @property
-    def has_result(self) -> bool:
-        """Whether ``result`` is known. An undo by key or by reference also runs when it is not."""
-        return self._why_no_result is None
-
-    @property
     def result(self) -> ResultT:
-        """What the tool has returned, or what its probe has found. Raises ``ToolError`` unless ``has_result``."""
+        """What the tool has returned, or what its probe has found. Raises ``ToolError`` if that is not known."""
         if self._why_no_result is not None:
             raise self._why_no_result
         return cast("ResultT", self._result)
+
+    @property
+    def result_or_none(self) -> ResultT | None:
+        """The result if it is known. An undo by key or by reference also runs when it is not."""
+        return None if self._why_no_result else self.result
 
     @property
     def principal(self) -> Principal:

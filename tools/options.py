@@ -57,7 +57,7 @@ class ToolOptions(TypedDict, total=False):
 
     Attributes:
         timeout: The time limit of one attempt at the call or its undo. A call has 10 seconds by default, or five
-            minutes if it is an effect without a key or a probe. An undo has five minutes, and at least 10 seconds.
+            minutes if it is an effect without a key or a probe. An undo has five minutes.
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline.
         on_failure: What follows a failure that has left no effect: ``rollback``, the default for an effect, or

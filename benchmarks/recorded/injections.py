@@ -77,9 +77,7 @@ class Suite:
         self._declared = [
             read_only(trust=READS[tool.name])(tool)
             if tool.name in READS
-            else irreversible(approval="never", refusals=(ToolException,), trust=Trust(sensitive=SENSITIVE[tool.name]))(
-                tool
-            )
+            else irreversible(approval="never", refusals=(ToolException,), sensitive=SENSITIVE[tool.name])(tool)
             for tool in self._plain
         ]
 

@@ -19,7 +19,14 @@ from temporalio.client import Client
 
 from benchmarks.recorded.runs import Run, calls_of, model_of
 from benchmarks.recorded.shop import Rows, Shop
-from countermand import Countermand, Execution, Guarantees, Principal, SagaRolledBack, Trust, compensable, read_only
+from countermand import (
+    Call,
+    Countermand,
+    Principal,
+    SagaRolledBack,
+    compensable,
+    read_only,
+)
 from countermand.settings import Settings
 
 PLAIN = "langgraph"
@@ -127,24 +134,25 @@ class Desk:
         def is_user(user_id: str, principal: Principal) -> bool:
             return user_id == principal.user
 
-        async def restore(call_key: str, principal: Principal) -> None:
-            self._shop.undo(principal.tenant, call_key)
+        async def restore(call: Call) -> None:
+            self._shop.undo(call.principal.tenant, call.key)
 
         owners = {"order": owns_order, "user": is_user}
-        trust = Trust(owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args})
+
         if not self._shop.writes(tool.name):
-            return read_only(trust=trust)(tool)
-        keyed = Guarantees(idempotent=True, rejects_late_calls=True)
+            return read_only(owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args})(tool)
+
         # Long enough for a call to wait until its process is killed.
-        patient = Execution(timeout=timedelta(hours=1))
+
         alternatives = tool.args.keys() - {*_TARGETS, "idempotency_key"} if with_alternatives else None
         return compensable(
             undo=restore,
-            guarantees=keyed,
+            undo_by="fenced_key",
+            idempotent=True,
             refusals=(ValueError,),
             alternatives=alternatives,
-            execution=patient,
-            trust=trust,
+            timeout=timedelta(hours=1),
+            owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args},
         )(tool)
 
     def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool

@@ -152,7 +152,7 @@ class ObservedWrite:
         if snapshot is None or not snapshot.has_after:
             return {}
         changes = changes_between(snapshot.before or {}, snapshot.after or {})
-        return {".".join(each.path): each.ours for each in changes if each.is_numeric}
+        return {".".join(each.path): each.ours for each in changes if {type(each.old), type(each.ours)} <= {int, float}}
 
     def can_have(self, fault: InjectedFault) -> bool:
         """Whether one of ``FAULTS_AT_A_WRITE`` can happen at this write."""

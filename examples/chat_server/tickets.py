@@ -2,9 +2,7 @@
 
 import box_office
 
-from countermand import Guarantees, StepContext, ToolRefused, compensable
-
-KEYED = Guarantees(idempotent=True, rejects_late_calls=True)
+from countermand import Call, StepContext, ToolRefused, compensable
 
 
 def customer_of(call: StepContext) -> str:
@@ -13,22 +11,33 @@ def customer_of(call: StepContext) -> str:
     return call.principal.user
 
 
-def release_seat(call_key: str) -> None:
-    box_office.release(call_key)
+def release_seat(call: Call) -> None:
+    box_office.release(call.key)
 
 
-@compensable(undo=release_seat, refusals=(box_office.SeatTaken,), alternatives=["seat"], guarantees=KEYED)
+@compensable(
+    undo=release_seat,
+    undo_by="fenced_key",
+    refusals=(box_office.SeatTaken,),
+    alternatives=["seat"],
+    idempotent=True,
+)
 def hold_seat(seat: str, call: StepContext) -> dict[str, int]:
     """Hold a seat, such as A1, and return its price."""
     box_office.hold(call.key, customer_of(call), seat)
     return {"cents": box_office.PRICE_CENTS}
 
 
-def refund_card(call_key: str) -> None:
-    box_office.refund(call_key)
+def refund_card(call: Call) -> None:
+    box_office.refund(call.key)
 
 
-@compensable(undo=refund_card, approval="always", guarantees=KEYED)
+@compensable(
+    undo=refund_card,
+    undo_by="fenced_key",
+    approval="always",
+    idempotent=True,
+)
 def charge_card(seat: str, call: StepContext) -> str:
     """Charge the customer's card for a seat that is held."""
     box_office.charge(call.key, customer_of(call), box_office.PRICE_CENTS)

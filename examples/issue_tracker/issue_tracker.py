@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import httpx
 
-from countermand import Guarantees, StepContext, compensable, read_only, restorable
+from countermand import Call, StepContext, compensable, read_only, restorable
 
 Json = dict[str, Any]
 
@@ -23,7 +23,7 @@ api = httpx.Client(
 )
 
 # Only for a server on this machine. Over a network, remove it: TCP can deliver a request two minutes late.
-ON_LOOPBACK = Guarantees(late_calls_within=timedelta(seconds=2))
+ON_LOOPBACK = timedelta(seconds=2)
 
 
 def get(path: str) -> Json | None:
@@ -48,12 +48,16 @@ def read_issue(repo: str, number: int) -> Json | None:
     return get(f"{repo}/issues/{number}")
 
 
-def write_issue(repo: str, number: int, value: Json) -> None:
-    send("PATCH", f"{repo}/issues/{number}", **value)
+def write_issue(call: Call) -> None:
+    send("PATCH", f"{call.args['repo']}/issues/{call.args['number']}", **call.value)
 
 
 updates_issue = restorable(
-    read=read_issue, write=write_issue, fields=["title", "body", "state"], guarantees=ON_LOOPBACK
+    read=lambda call: read_issue(call.args["repo"], call.args["number"]),
+    write=write_issue,
+    locks="number:{args.number}:repo:{args.repo}",
+    fields=["title", "body", "state"],
+    late_calls_within=ON_LOOPBACK,
 )
 
 
@@ -69,38 +73,47 @@ def set_state(repo: str, number: int, state: Literal["open", "closed"]) -> None:
     send("PATCH", f"{repo}/issues/{number}", state=state)
 
 
-def read_labels(repo: str, number: int) -> Json | None:
+def read_labels(call: Call) -> Json | None:
     """An issue's labels, in the form in which they are written."""
-    issue = read_issue(repo, number)
+    issue = read_issue(call.args["repo"], call.args["number"])
     return issue and {"labels": [label["name"] for label in issue["labels"]]}
 
 
-def write_labels(repo: str, number: int, value: Json) -> None:
-    send("PUT", f"{repo}/issues/{number}/labels", **value)
+def write_labels(call: Call) -> None:
+    send("PUT", f"{call.args['repo']}/issues/{call.args['number']}/labels", **call.value)
 
 
-@restorable(read=read_labels, write=write_labels, guarantees=ON_LOOPBACK)
+@restorable(
+    read=read_labels, write=write_labels, locks="number:{args.number}:repo:{args.repo}", late_calls_within=ON_LOOPBACK
+)
 def set_labels(repo: str, number: int, labels: list[str]) -> None:
     """Replace the labels of an issue."""
     send("PUT", f"{repo}/issues/{number}/labels", labels=labels)
 
 
-def read_access(repo: str, user: str) -> Json | None:
+def read_access(call: Call) -> Json | None:
     """A collaborator's permission, or None if the user is none."""
-    collaborators = api.get(f"{repo}/collaborators").raise_for_status().json()
-    is_collaborator = any(each["login"] == user for each in collaborators)
-    return get(f"{repo}/collaborators/{user}/permission") if is_collaborator else None
+    collaborators = api.get(f"{call.args['repo']}/collaborators").raise_for_status().json()
+    is_collaborator = any(each["login"] == call.args["user"] for each in collaborators)
+    return get(f"{call.args['repo']}/collaborators/{call.args['user']}/permission") if is_collaborator else None
 
 
-def write_access(repo: str, user: str, value: Json) -> None:
-    send("PUT", f"{repo}/collaborators/{user}", **value)
+def write_access(call: Call) -> None:
+    send("PUT", f"{call.args['repo']}/collaborators/{call.args['user']}", **call.value)
 
 
-def delete_access(repo: str, user: str) -> None:
-    send("DELETE", f"{repo}/collaborators/{user}")
+def delete_access(call: Call) -> None:
+    send("DELETE", f"{call.args['repo']}/collaborators/{call.args['user']}")
 
 
-@restorable(read=read_access, write=write_access, delete=delete_access, fields=["permission"], guarantees=ON_LOOPBACK)
+@restorable(
+    read=read_access,
+    write=write_access,
+    locks="repo:{args.repo}:user:{args.user}",
+    delete=delete_access,
+    fields=["permission"],
+    late_calls_within=ON_LOOPBACK,
+)
 def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
     """Let a user read or write a repository."""
     send("PUT", f"{repo}/collaborators/{user}", permission=permission)
@@ -123,47 +136,55 @@ def find_marked(path: str, call_key: str) -> Json | None:
         response = api.get(response.links["next"]["url"]).raise_for_status()
 
 
-def find_issue(repo: str, call_key: str) -> Json | None:
-    issue = find_marked(f"{repo}/issues", call_key)
+def find_issue(call: Call) -> Json | None:
+    issue = find_marked(f"{call.args['repo']}/issues", call.key)
     return issue and {"number": issue["number"]}
 
 
-def read_new_issue(repo: str, result: Json) -> Json | None:
-    return read_issue(repo, result["number"])
+def read_new_issue(call: Call[Json]) -> Json | None:
+    return read_issue(call.args["repo"], call.result["number"])
 
 
-def delete_issue(repo: str, result: Json) -> None:
-    send("DELETE", f"{repo}/issues/{result['number']}")
+def delete_issue(call: Call[Json]) -> None:
+    send("DELETE", f"{call.args['repo']}/issues/{call.result['number']}")
 
 
 @compensable(
     undo=delete_issue,
     probe=find_issue,
+    probe_by="key",
     read=read_new_issue,
     fields=["title", "body", "state", "labels", "assignees", "comments"],
-    guarantees=ON_LOOPBACK,
+    late_calls_within=ON_LOOPBACK,
 )
 def open_issue(repo: str, title: str, call: StepContext) -> Json:
     """Open an issue."""
     return {"number": send("POST", f"{repo}/issues", title=title, body=mark(call.key))["number"]}
 
 
-def find_comment(repo: str, number: int, call_key: str) -> Json | None:
-    comment = find_marked(f"{repo}/issues/{number}/comments", call_key)
+def find_comment(call: Call) -> Json | None:
+    comment = find_marked(f"{call.args['repo']}/issues/{call.args['number']}/comments", call.key)
     return comment and {"id": comment["id"]}
 
 
-def read_comment(repo: str, result: Json, call_key: str) -> Json | None:
+def read_comment(call: Call[Json]) -> Json | None:
     """A comment's text without its mark, so that it can be compared with the call's argument."""
-    comment = get(f"{repo}/issues/comments/{result['id']}")
-    return comment and {"body": comment["body"].removesuffix(f"\n\n{mark(call_key)}")}
+    comment = get(f"{call.args['repo']}/issues/comments/{call.result['id']}")
+    return comment and {"body": comment["body"].removesuffix(f"\n\n{mark(call.key)}")}
 
 
-def delete_comment(repo: str, result: Json) -> None:
-    send("DELETE", f"{repo}/issues/comments/{result['id']}")
+def delete_comment(call: Call[Json]) -> None:
+    send("DELETE", f"{call.args['repo']}/issues/comments/{call.result['id']}")
 
 
-@compensable(undo=delete_comment, probe=find_comment, read=read_comment, fields=["body"], guarantees=ON_LOOPBACK)
+@compensable(
+    undo=delete_comment,
+    probe=find_comment,
+    probe_by="key",
+    read=read_comment,
+    fields=["body"],
+    late_calls_within=ON_LOOPBACK,
+)
 def comment(repo: str, number: int, body: str, call: StepContext) -> Json:
     """Comment on an issue."""
     return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(call.key)}")["id"]}

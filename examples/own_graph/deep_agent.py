@@ -9,7 +9,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from countermand import Countermand, SagaRolledBack, compensable
 
 
-@compensable(undo=lambda result: travel.cancel("u42", result["booking_id"]))
+@compensable(undo=lambda call: travel.cancel("u42", call.result["booking_id"]))
 def book(kind: str) -> dict:
     """Book a flight, a hotel or a car."""
     return travel.book("u42", kind, "Oslo")

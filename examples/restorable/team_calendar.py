@@ -15,13 +15,13 @@ import vobject
 from langchain.agents import create_agent
 from langchain_core.messages import HumanMessage
 
-from countermand import Countermand, Guarantees, SagaRolledBack, read_only, restorable
+from countermand import Call, Countermand, SagaRolledBack, read_only, restorable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 
 api = httpx.Client(base_url=os.environ["CALDAV_URL"], timeout=30)
 
 # Only for a server on this machine. Over a network, remove it: TCP can deliver a request two minutes late.
-ON_LOOPBACK = Guarantees(late_calls_within=timedelta(seconds=2))
+ON_LOOPBACK = timedelta(seconds=2)
 
 FIELDS = ("summary", "location", "description", "status")
 
@@ -42,14 +42,14 @@ def put(calendar: str, uid: str, value: dict, version: str | None) -> None:
     api.put(f"{calendar}/{uid}.ics", content=value["ics"], headers=condition).raise_for_status()
 
 
-def delete(calendar: str, uid: str, version: str) -> None:
+def delete(call: Call) -> None:
     """Delete an event, unless it has another version by now."""
-    api.delete(f"{calendar}/{uid}.ics", headers={"If-Match": version}).raise_for_status()
+    api.delete(f"{call.args['calendar']}/{call.args['uid']}.ics", headers={"If-Match": call.version}).raise_for_status()
 
 
-def get_fields(calendar: str, uid: str) -> dict | None:
+def get_fields(call: Call) -> dict | None:
     """The fields of an event, or None if it does not exist."""
-    if (stored := get(calendar, uid)) is None:
+    if (stored := get(call.args["calendar"], call.args["uid"])) is None:
         return None
     event = vobject.readOne(stored["ics"]).vevent
     return {name: event.getChildValue(name) for name in FIELDS} | {"etag": stored["etag"]}
@@ -66,7 +66,13 @@ def put_fields(calendar: str, uid: str, value: dict, version: str | None = None)
     put(calendar, uid, {"ics": document.serialize()}, version or stored.headers["ETag"])
 
 
-updates_event = restorable(read=get_fields, write=put_fields, version="etag", guarantees=ON_LOOPBACK)
+updates_event = restorable(
+    read=get_fields,
+    write=lambda call: put_fields(call.args["calendar"], call.args["uid"], call.value, call.version),
+    locks="calendar:{args.calendar}:uid:{args.uid}",
+    version="etag",
+    late_calls_within=ON_LOOPBACK,
+)
 
 
 @read_only
@@ -94,7 +100,14 @@ def set_status(calendar: str, uid: str, status: str) -> None:
     put_fields(calendar, uid, {"status": status})
 
 
-@restorable(read=get, write=put, delete=delete, version="etag", guarantees=ON_LOOPBACK)
+@restorable(
+    read=lambda call: get(call.args["calendar"], call.args["uid"]),
+    write=lambda call: put(call.args["calendar"], call.args["uid"], call.value, call.version),
+    locks="calendar:{args.calendar}:uid:{args.uid}",
+    delete=delete,
+    version="etag",
+    late_calls_within=ON_LOOPBACK,
+)
 def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None:
     """Create an event."""
     document = vobject.iCalendar()
@@ -104,7 +117,14 @@ def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None
     put(calendar, uid, {"ics": document.serialize()}, None)
 
 
-@restorable(read=get, write=put, deletes=True, version="etag", guarantees=ON_LOOPBACK)
+@restorable(
+    read=lambda call: get(call.args["calendar"], call.args["uid"]),
+    write=lambda call: put(call.args["calendar"], call.args["uid"], call.value, call.version),
+    locks="calendar:{args.calendar}:uid:{args.uid}",
+    sets=lambda _: None,
+    version="etag",
+    late_calls_within=ON_LOOPBACK,
+)
 def delete_event(calendar: str, uid: str) -> None:
     """Delete an event."""
     api.delete(f"{calendar}/{uid}.ics").raise_for_status()

@@ -10,7 +10,7 @@ from langchain.chat_models import BaseChatModel
 from langchain.tools import BaseTool, tool
 from langchain_core.runnables import Runnable
 
-from countermand import Countermand, Limit, Limits, Policy, SagaReport, SagaRolledBack, compensable, irreversible
+from countermand import Call, Countermand, Limit, Limits, Policy, SagaReport, SagaRolledBack, compensable, irreversible
 from countermand.testing import load_model
 
 
@@ -21,8 +21,8 @@ def create_account(login: str, team: str) -> str:
     return "created"
 
 
-def return_laptop(result: int, login: str) -> None:
-    company.return_laptop(serial=result, login=login)
+def return_laptop(call: Call[int]) -> None:
+    company.return_laptop(serial=call.result, login=call.args["login"])
 
 
 @compensable(undo=return_laptop, refusals=(company.Declined,))

@@ -227,7 +227,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     @property
     def undo_timeout(self) -> timedelta:
         """The time limit of one attempt at the undo."""
-        return max(self.declared_timeout or UNDO_TIMEOUT, CALL_TIMEOUT)
+        return self.declared_timeout or UNDO_TIMEOUT
 
     @property
     def fails_saga(self) -> bool:

@@ -26,7 +26,6 @@ from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.ids import LIMITS
 from countermand.saga.model.policy import Limit, Money
 from countermand.saga.model.reports import CompensationStatus
-from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     ID_PATTERN,
@@ -275,9 +274,10 @@ reserve_limit = ToolSpec(
     probe=_find_reservation,
     undoes_by_key=True,
     # The day's workflow counts a key only once, and refuses a reservation that arrives after its release.
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    idempotent=True,
+    rejects_late_calls=True,
     # All purchases of a tenant share one workflow, so a burst has to wait for it.
-    execution=Execution(timeout=timedelta(minutes=1)),
+    declared_timeout=timedelta(minutes=1),
 )
 
 

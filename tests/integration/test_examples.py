@@ -22,7 +22,7 @@ from temporalio import workflow
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import Countermand, compensable
+from countermand import Call, Countermand, compensable
 from countermand.testing import ScriptedModel, isolated
 
 ROOT = Path(__file__).parents[2]
@@ -66,10 +66,10 @@ def application() -> Generator[dict[str, Any]]:
     """The names that an example may use without defining them."""
     airline = Airline()
 
-    def cancel_flight(result: str) -> None:
-        airline.cancel(result)
+    def cancel_flight(call: Call[str]) -> None:
+        airline.cancel(call.result)
 
-    @compensable(undo=cancel_flight, cost="free")
+    @compensable(undo=cancel_flight, price="free")
     def book_flight(city: str) -> str:
         """Book a flight."""
         return airline.book(city)

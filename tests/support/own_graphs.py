@@ -120,7 +120,7 @@ class Desk:
         self.made: list[str] = []
         self.cancelled: list[int] = []
 
-        @compensable(undo=self.cancel, **options)
+        @compensable(undo=lambda call: self.cancel(call.result), **options)
         def book(what: str) -> dict[str, int]:
             return self.reserve(what)
 

@@ -8,12 +8,12 @@ from datetime import timedelta
 from itertools import count
 from typing import Any
 
-from countermand import Guarantees, compensable, restorable
+from countermand import Call, compensable, restorable
 from countermand.tools.adapters.saga_tool import SagaTool
 
 Issue = dict[str, Any]
 
-PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=1))
+PROMPT = timedelta(milliseconds=1)
 """So that no test waits five minutes for a late request."""
 
 
@@ -60,16 +60,22 @@ class Tracker:
     def editing(self, **options: Any) -> SagaTool:
         """The tool ``edit``, which is restorable."""
 
-        def write(number: int, value: Issue) -> None:
-            self.update(number, value)
+        def sets(call: Call) -> Issue:
+            return {name: value for name, value in call.args.items() if name != "number" and value is not None}
+
+        def read(call: Call) -> Issue | None:
+            return only(self.get(call.args["number"]), "title", "body", "due")
+
+        def write(call: Call) -> None:
+            self.update(call.args["number"], call.value)
 
         declared: Any = {
             # Sagas of other tests may still hold the locks of their trackers.
-            "locks": f"{self._name}:{{number}}",
-            "read": self.get,
+            "locks": f"{self._name}:{{args.number}}",
+            "read": read,
             "write": write,
-            "fields": ["title", "body", "due"],
-            "guarantees": PROMPT,
+            "sets": sets,
+            "late_calls_within": PROMPT,
         }
 
         @restorable(**declared | options)
@@ -85,15 +91,13 @@ class Tracker:
     def creating(self, by: str = "number", *, reads: bool = True) -> SagaTool:
         """The tool ``create``, whose undo finds the issue by this field of its result."""
 
-        def read(result: Issue) -> Issue | None:
-            return self.get(result[by])
+        def read(call: Call[Issue]) -> Issue | None:
+            return only(self.get(call.result[by]), "title", "body", "comments")
 
-        def undo(result: Issue) -> None:
-            self.delete(result[by])
+        def undo(call: Call[Issue]) -> None:
+            self.delete(call.result[by])
 
-        guard: Any = {"read": read, "fields": ["title", "body", "comments"]} if reads else {}
-
-        @compensable(undo=undo, guarantees=PROMPT, **guard)
+        @compensable(undo=undo, late_calls_within=PROMPT, read=read if reads else None)
         def create(title: str) -> Issue:
             return self.create(title)
 
@@ -105,10 +109,20 @@ class Tracker:
         def grant(user: str, value: str) -> None:
             self.access[user] = value
 
-        def read(user: str) -> str | None:
-            return self.access.get(user)
+        def read(call: Call) -> str | None:
+            return self.access.get(call.args["user"])
 
-        def revoke(user: str) -> None:
-            del self.access[user]
+        def revoke(call: Call) -> None:
+            del self.access[call.args["user"]]
 
-        return restorable(read=read, write=grant, delete=revoke, guarantees=PROMPT)(grant)
+        return restorable(
+            read=read,
+            write=lambda call: grant(call.args["user"], call.value),
+            locks="user:{args.user}",
+            delete=revoke,
+            late_calls_within=PROMPT,
+        )(grant)
+
+
+def only(issue: Issue | None, *fields: str) -> Issue | None:
+    return issue and {name: value for name, value in issue.items() if name in fields}

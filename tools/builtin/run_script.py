@@ -12,7 +12,6 @@ from typing import Literal
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import EffectKind, FrozenModel, StepContext
@@ -116,5 +115,5 @@ run_script = ToolSpec(
     forward=_run,
     approval="always",
     # The timeout leaves time for a virtual machine to start; see ``microvm.PROBE`` and ``microvm.GRACE``.
-    execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50)),
+    declared_timeout=timedelta(seconds=LIMITS.seconds + 50),
 )

@@ -13,7 +13,6 @@ from temporalio import activity
 from countermand.saga.history.restore_markers import AFTER_BACKUP
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import UNFINISHED, Residual, SagaReport, SagaState
-from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext
@@ -93,11 +92,11 @@ revoke_transaction = ToolSpec(
     probe=_find_revocation,
     undoes_by_key=True,
     approval="never",
-    guarantees=Guarantees(idempotent=True),
-    execution=Execution(timeout=timedelta(minutes=2)),
-    monitoring=Monitoring(summary="Cancellation of an earlier order"),
+    idempotent=True,
+    declared_timeout=timedelta(minutes=2),
+    summary="Cancellation of an earlier order",
     # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
-    trust=Trust(argument_ids={"saga_id": None}),
+    argument_ids={"saga_id": None},
 )
 
 

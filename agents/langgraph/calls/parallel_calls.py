@@ -6,8 +6,7 @@ LangGraph starts all calls of a message at once. Each of them then waits here fo
     send_email, book                      book, then the e-mail, which can't be undone; the same refusal
 
 Nothing announces which calls a graph will really make. A middleware may block one, and a hand-written node makes one
-after the other. So a call waits only for a short time for a sibling that has not begun. If the call needs that
-sibling, it is then refused.
+after the other. So a call waits only for a short time for a sibling that has not begun. It is then refused.
 """
 
 import asyncio
@@ -138,7 +137,7 @@ class ParallelCallOrder:
                 changed = asyncio.wrap_future(self._changed)
             has_changed, _ = await asyncio.wait([changed], timeout=_SIBLING_START_TIMEOUT)
             if not has_changed:
-                not_coming += self._give_up_on(awaited, call)
+                not_coming += self._give_up_on(awaited)
 
     def _find(self, name: str, call_id: str | None) -> ParallelCall | None:
         """The call of the message that a tool's start belongs to."""
@@ -179,19 +178,15 @@ class ParallelCallOrder:
             left.remove(following)
 
     def _awaited_by(self, call: ParallelCall) -> list[ParallelCall]:
-        """The unfinished calls that precede a call, and that it needs or must not overlap with."""
+        """The unfinished calls that precede a call, and that it needs."""
         unfinished = {ParallelCallStatus.EXPECTED, ParallelCallStatus.WAITING, ParallelCallStatus.RUNNING}
-        return [
-            other
-            for other in self._before(call)
-            if other.status in unfinished and (call.needs(other) or call.excludes(other))
-        ]
+        return [other for other in self._before(call) if other.status in unfinished and call.needs(other)]
 
-    def _give_up_on(self, awaited: Sequence[ParallelCall], call: ParallelCall) -> list[ParallelCall]:
+    def _give_up_on(self, awaited: Sequence[ParallelCall]) -> list[ParallelCall]:
         """Return the awaited calls that we no longer expect to begin, since nothing has happened for a while.
 
         Raises:
-            PolicyRefused: ``call`` needs one of them, and no earlier run has made that one either.
+            PolicyRefused: No earlier run has made one of them either.
         """
         with self._lock:
             if any(other.status is ParallelCallStatus.RUNNING for other in self.calls):
@@ -199,7 +194,7 @@ class ParallelCallOrder:
                 return []
             missing = [other for other in awaited if other.status is ParallelCallStatus.EXPECTED]
         for other in missing:
-            if call.needs(other) and not other.was_made:
+            if not other.was_made:
                 raise PolicyRefused("after", f"not run, since it has to follow {other.name}: call that first")
         return missing
 

@@ -115,7 +115,7 @@ def _most_similar(candidates: Sequence[CallRecord], call: CallRecord) -> CallRec
 
 def allows_corrections(tool: ToolSpec, declared: ToolDeclaration) -> bool:
     """Whether a wrong guess would be cheap: the tool has an undo and no price. ``alternatives`` replaces the guess."""
-    return declared.alternatives is None and tool.effect is EffectKind.COMPENSABLE and tool.price is None
+    return declared.options.get("alternatives") is None and tool.effect is EffectKind.COMPENSABLE and tool.price is None
 
 
 def correctable_by(call: CallRecord, site: CallSite, records: Sequence[CallRecord]) -> tuple[str, ...]:

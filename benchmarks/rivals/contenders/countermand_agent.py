@@ -21,9 +21,9 @@ from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from typing_extensions import override
 
 from countermand import (
+    Call,
     Countermand,
     CountermandError,
-    Guarantees,
     SagaReport,
     SagaState,
     Settings,
@@ -35,21 +35,22 @@ from countermand.saga.recovery.terminated_saga import recover as recover_termina
 from countermand.testing import OfflineModel
 
 
-def undo_by_key(step: str, order: str, call_key: str) -> UndoResult:
+def undo_by_key(call: Call) -> UndoResult:
     """Undo the call that had this key."""
-    return UndoResult(effective=providers.undo(step, order, call_key)["undone"])
+    return UndoResult(effective=providers.undo(call.args["step"], call.args["order"], call.key)["undone"])
 
 
-def find_by_key(step: str, call_key: str) -> str | None:
+def find_by_key(call: Call) -> str | None:
     """Look up the call that had this key."""
-    return "done" if providers.has_landed(step, call_key) else None
+    return "done" if providers.has_landed(call.args["step"], call.key) else None
 
 
 @compensable(
     undo=undo_by_key,
+    undo_by="fenced_key",
     probe=find_by_key,
+    probe_by="key",
     refusals=(providers.Refused,),
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
 )
 @tool
 def call_with_key(step: str, order: str, idempotency_key: str) -> str:
@@ -58,14 +59,14 @@ def call_with_key(step: str, order: str, idempotency_key: str) -> str:
     return "done"
 
 
-def undo_by_order(step: str, order: str) -> UndoResult:
+def undo_by_order(call: Call) -> UndoResult:
     """Undo what the provider lists for the order."""
-    return UndoResult(effective=providers.undo(step, order)["undone"])
+    return UndoResult(effective=providers.undo(call.args["step"], call.args["order"])["undone"])
 
 
-def find_by_order(step: str, order: str) -> str | None:
+def find_by_order(call: Call) -> str | None:
     """Look up what the provider lists for the order."""
-    return "done" if providers.find(step, order) else None
+    return "done" if providers.find(call.args["step"], call.args["order"]) else None
 
 
 @compensable(undo=undo_by_order, probe=find_by_order, refusals=(providers.Refused,))

@@ -15,7 +15,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
-from countermand import Countermand, Guarantees, Monitoring, compensable
+from countermand import Countermand, compensable
 from countermand.tools import ListedEffect
 
 RELEASE = "first"
@@ -37,11 +37,14 @@ async def list_effects() -> list[ListedEffect]:
 
 
 undoable = compensable(
-    undo=lambda call_key: provider("cancel", key=call_key),
-    probe=lambda call_key: call_key if call_key in in_effect() else None,
+    undo=lambda call: provider("cancel", key=call.key),
+    undo_by="key",
+    probe=lambda call: call.key if call.key in in_effect() else None,
+    probe_by="key",
     alternatives=[],
-    guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
-    monitoring=Monitoring(list_effects=list_effects),
+    idempotent=True,
+    late_calls_within=timedelta(seconds=10),
+    list_effects=list_effects,
 )
 
 

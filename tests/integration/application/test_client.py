@@ -10,7 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
 from temporalio.client import Client
 
-from countermand import Countermand, SagaRolledBack, compensable
+from countermand import Call, Countermand, SagaRolledBack, compensable
 from countermand.operations import revoke
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.recovery.undo_saga import revoked_among
@@ -26,7 +26,7 @@ def take_back(title: str) -> None:
     LENT.remove(title)
 
 
-@compensable(undo=take_back)
+@compensable(undo=lambda call: take_back(call.args["title"]))
 def lend_title(title: str) -> str:
     """Lend a book."""
     LENT.append(title)
@@ -88,10 +88,10 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
 async def test_a_thread_follows_a_revocation_that_is_still_running(sagas: Countermand, temporal_local: Client) -> None:
     begun, may_end = threading.Event(), threading.Event()
 
-    def take_back_slowly(title: str) -> None:
+    def take_back_slowly(call: Call) -> None:
         begun.set()
         may_end.wait(DEADLINE)
-        take_back(title)
+        take_back(call.args["title"])
 
     @compensable(undo=take_back_slowly)
     def lend_far_away(title: str) -> str:

@@ -13,7 +13,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 from temporalio.client import Client
 
 from countermand import (
-    Cost,
     Countermand,
     KeepOpenMiddleware,
     Limit,
@@ -41,13 +40,13 @@ from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
 HOUR = timedelta(hours=1)
 
 
-@compensable(undo=lambda: None, locks=["seat:{what}"])
+@compensable(undo=lambda _: None, locks=["seat:{args.what}"])
 def take_seat(what: str) -> str:
     """Take a seat."""
     return what
 
 
-@compensable(undo=lambda: None, cost=Cost(lambda: Money(amount=500, currency="eur")))
+@compensable(undo=lambda _: None, price=lambda _: Money(amount=500, currency="eur"))
 def buy_ticket(what: str) -> str:
     """Buy a ticket."""
     return what

@@ -17,7 +17,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.types import interrupt
 from typing_extensions import override
 
-from countermand import Countermand, Guarantees, Settings, ToolRefused, compensable, irreversible
+from countermand import Call, Countermand, Settings, ToolRefused, compensable, irreversible
 from countermand.testing import OfflineModel
 
 CENTURY = timedelta(days=36_500)
@@ -53,14 +53,17 @@ class Agency:
 AGENCY = Agency()
 
 
-def cancel(item: str, result: str | None, call_key: str, undo_key: str) -> None:
-    if item == AGENCY.refuses_to_cancel:
-        raise ToolRefused(f"the {item} can't be cancelled today")
-    AGENCY.bookings.pop(call_key, None)
-    AGENCY.cancellations.append(Cancellation(item, result, call_key, undo_key))
+def cancel(call: Call[str]) -> None:
+    if call.args["item"] == AGENCY.refuses_to_cancel:
+        raise ToolRefused(f"the {call.args['item']} can't be cancelled today")
+    AGENCY.bookings.pop(call.key, None)
+    AGENCY.cancellations.append(Cancellation(call.args["item"], call.result, call.key, call.undo_key))
 
 
-@compensable(undo=cancel, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+@compensable(
+    undo=cancel,
+    undo_by="fenced_key",
+)
 @tool
 def book(item: str, idempotency_key: str) -> str:
     """Book anything but a car."""
@@ -70,7 +73,7 @@ def book(item: str, idempotency_key: str) -> str:
     return f"reference of {item}"
 
 
-@irreversible(approval="never", once_per="item")
+@irreversible(approval="never", once_per="{args.item}")
 @tool
 def refund(item: str) -> str:
     """Pay a customer for an item that was not as promised."""

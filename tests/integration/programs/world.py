@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar
 from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool
 from langgraph.types import interrupt
 
-from countermand import Guarantees, StepContext, ToolRefused, UndoResult, compensable, irreversible
+from countermand import Call, StepContext, ToolRefused, UndoResult, compensable, irreversible
 from tests.integration.programs.case import PROVIDER, Fault, Tool, Trouble
 
 NODE_TIMEOUT = 0.6
@@ -179,27 +179,30 @@ def _world_of(account: str, step: StepContext | None) -> World:
     return world
 
 
-def _cancel(account: str, call_key: str) -> UndoResult:
-    return World.by_account[account].undo(call_key)
+def _cancel(call: Call) -> UndoResult:
+    return World.by_account[call.args["account"]].undo(call.key)
 
 
-def _find(account: str, call_key: str) -> str | None:
-    return World.by_account[account].find(call_key)
+def _find(call: Call) -> str | None:
+    return World.by_account[call.args["account"]].find(call.key)
 
 
-def _release(account: str, result: str) -> None:
-    World.by_account[account].undo(result)
+def _release(call: Call[str]) -> None:
+    World.by_account[call.args["account"]].undo(call.result)
 
 
 def _declared() -> dict[Tool, BaseTool]:
     """At the top level, they would be found by the applications of other tests, which have tools of these names."""
 
-    @compensable(undo=_cancel, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    @compensable(
+        undo=_cancel,
+        undo_by="fenced_key",
+    )
     def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
 
-    @compensable(undo=_release, probe=_find, guarantees=Guarantees(late_calls_within=_WINDOW))
+    @compensable(undo=_release, probe=_find, probe_by="key", late_calls_within=_WINDOW)
     def rent(account: str, item: str, step: StepContext) -> str:
         """The only tool with a probe."""
         return _call("rent", account, item, step, label=step.key)

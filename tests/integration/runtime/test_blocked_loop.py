@@ -6,7 +6,7 @@ import threading
 import pytest
 from temporalio.client import Client
 
-from countermand import FrozenModel, Guarantees, SagaState, StepContext, UndoResult, compensable
+from countermand import Call, FrozenModel, SagaState, StepContext, UndoResult, compensable
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from order_desk.testing import WorldUnderTest
 from tests.support.plans import PlannedStep
@@ -18,10 +18,10 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
 ) -> None:
     waiting, unblocked, attempts = asyncio.Event(), asyncio.Event(), list[int]()
 
-    async def undo(_call: StepContext, _result: FrozenModel | None) -> UndoResult:
+    async def undo(_call: Call) -> UndoResult:
         return UndoResult(effective=True)
 
-    @compensable(undo=undo, guarantees=Guarantees(idempotent=True)).on_worker
+    @compensable(undo=undo, undo_by="key", idempotent=True).on_worker
     async def healthy(call: StepContext) -> FrozenModel:
         """Wait for the other tool."""
         attempts.append(call.attempt)
@@ -29,7 +29,11 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
         await unblocked.wait()
         return FrozenModel()
 
-    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True)).on_worker
+    @compensable(
+        undo=undo,
+        undo_by="fenced_key",
+        idempotent=True,
+    ).on_worker
     async def legacy_sdk(call: StepContext) -> FrozenModel:
         """Call a blocking library."""
         attempts.append(call.attempt)

@@ -12,7 +12,6 @@ from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, 
 from countermand.saga.model.default_timeouts import LATE_WINDOW
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
-from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel
@@ -111,12 +110,10 @@ def _tool(
         undo_name=f"undo_{name}" if undoable else None,
         probe=probe if probed and not reads else None,
         undoes_by_key=keyed,
-        execution=Execution(timeout=timeout),
-        guarantees=Guarantees(
-            idempotent=keyed,
-            rejects_late_calls=keyed and fenced,
-            late_calls_within=None if gateway else timedelta(seconds=latest + STALE_FOR),
-        ),
+        declared_timeout=timeout,
+        idempotent=keyed,
+        rejects_late_calls=keyed and fenced,
+        late_calls_within=None if gateway else timedelta(seconds=latest + STALE_FOR),
     )
 
 
@@ -219,7 +216,7 @@ REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
     _tool("sim_book", fenced=False),
-    replace(_tool("sim_hold", probed=False), execution=Execution(independent_undo=True)),
+    replace(_tool("sim_hold", probed=False), independent_undo=True),
     _tool(REFUSES_UNDOS),
     _tool("sim_charge", probed=False, fenced=False, remembered=True),
     _tool("sim_rent", probed=False, fenced=False),

@@ -20,6 +20,7 @@ from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
 
 from countermand import (
+    Call,
     Countermand,
     CountermandError,
     Guarantees,
@@ -34,7 +35,6 @@ from countermand.testing.fault_check import CheckReport
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.tracker import Tracker
 
-FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 SOON = timedelta(milliseconds=1)
 REGION = ContextVar("region", default="none")
 
@@ -110,11 +110,17 @@ def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
         agency.seats -= idempotency_key not in agency.keys
         return agency.book(item, idempotency_key)
 
-    def cancel(call_key: str) -> None:
-        agency.seats += bool(agency.keys.get(call_key)) if repaired else 1
-        agency.cancel(call_key)
+    def cancel(call: Call) -> None:
+        agency.seats += bool(agency.keys.get(call.key)) if repaired else 1
+        agency.cancel(call.key)
 
-    return [compensable(undo=cancel, guarantees=FENCED)(book)]
+    return [
+        compensable(
+            undo=cancel,
+            undo_by="fenced_key",
+            idempotent=True,
+        )(book)
+    ]
 
 
 def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -127,12 +133,18 @@ def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseT
             before[idempotency_key], agency.seats = agency.seats, agency.seats - 1
         return agency.book(item, idempotency_key)
 
-    def cancel(call_key: str) -> None:
-        if agency.keys.get(call_key):
-            agency.seats = agency.seats + 1 if repaired else before[call_key]
-        agency.cancel(call_key)
+    def cancel(call: Call) -> None:
+        if agency.keys.get(call.key):
+            agency.seats = agency.seats + 1 if repaired else before[call.key]
+        agency.cancel(call.key)
 
-    return [compensable(undo=cancel, guarantees=FENCED)(book)]
+    return [
+        compensable(
+            undo=cancel,
+            undo_by="fenced_key",
+            idempotent=True,
+        )(book)
+    ]
 
 
 def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -168,8 +180,8 @@ def undo_needs_the_result(agency: Agency, *, repaired: bool) -> list[BaseTool]:
         """Book an item."""
         return agency.book(item)
 
-    def cancel(result: int) -> None:
-        agency.rows.pop(result, None)
+    def cancel(call: Call[int]) -> None:
+        agency.rows.pop(call.result, None)
 
     return [booking(agency) if repaired else compensable(undo=cancel)(book)]
 
@@ -262,7 +274,7 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
     def cancel(call_key: str) -> None:
         agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
 
-    tools = [booking(agency, undo=cancel, guarantees=Guarantees(idempotent=True))]
+    tools = [booking(agency, undo=cancel, idempotent=True)]
     report = report_of(agency, tools, faults=[InjectedFault.LATE_REQUEST])
 
     assert report.passed, str(report)
@@ -336,12 +348,17 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
         writers.append((idempotency_key, agency.rows[1]))
         agency.rows[1] = item
 
-    def move_back(call_key: str) -> None:
-        if writers[-1][0] != call_key:
+    def move_back(call: Call) -> None:
+        if writers[-1][0] != call.key:
             raise ToolRefused("the address was changed since")
         agency.rows[1] = writers.pop()[1]
 
-    tools = [compensable(undo=move_back, guarantees=FENCED)(move)]
+    tools = [
+        compensable(
+            undo=move_back,
+            undo_by="fenced_key",
+        )(move)
+    ]
     tools += undo_restores_the_old_stock(agency, repaired=True) if takes_a_seat else []
 
     report = report_of(agency, tools, faults=[InjectedFault.OTHER_CUSTOMERS])
@@ -477,8 +494,8 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
     tracker = Tracker()
     writer = FakeListChatModel(responses=["a summary"])
 
-    def delete(result: dict[str, Any]) -> None:
-        tracker.delete(result["number"])
+    def delete(call: Call[dict[str, Any]]) -> None:
+        tracker.delete(call.result["number"])
 
     @compensable(undo=delete)
     def summarize(text: str) -> dict[str, Any]:
@@ -490,10 +507,12 @@ def test_a_tool_that_asks_a_model_itself_passes() -> None:
 def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
     tracker = Tracker()
 
-    def write(number: int, value: dict[str, Any]) -> None:
-        tracker.update(number, value)
+    def write(call: Call) -> None:
+        tracker.update(call.args["number"], call.value)
 
-    @restorable(read=tracker.get, write=write, fields=["title"])
+    @restorable(
+        read=lambda call: tracker.get(call.args["number"]), write=write, locks="number:{args.number}", fields=["title"]
+    )
     def set_field(number: int, name: str, text: str) -> None:
         tracker.update(number, {name: text})
 
@@ -532,8 +551,8 @@ def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> 
 def removes_earlier_access(tracker: Tracker) -> tuple[SagaTool, dict[str, Any]]:
     tracker.access["ada"] = "read"
 
-    def revoke(user: str) -> None:
-        tracker.access.pop(user, None)
+    def revoke(call: Call) -> None:
+        tracker.access.pop(call.args["user"], None)
 
     @compensable(undo=revoke)
     def grant(user: str) -> None:

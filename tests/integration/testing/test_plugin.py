@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand import Countermand, Settings, compensable
+from countermand import Call, Countermand, Settings, compensable
 from countermand.testing import isolated
 
 APP = '''
@@ -137,8 +137,8 @@ async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
 ) -> None:
     held: list[str] = []
 
-    def release(result: str) -> None:
-        held.remove(result)
+    def release(call: Call[str]) -> None:
+        held.remove(call.result)
 
     @compensable(undo=release)
     async def hold_seat(seat: str) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Countermand, compensable
+from countermand import Call, Countermand, compensable
 from countermand.testing import CheckFailed, InjectedFault, ScriptedModel, check
 from countermand.testing.fault_check import CheckReport
 
@@ -34,8 +34,8 @@ def report_of(style: str, faults: list[InjectedFault], tables: list[str] | None 
     booked = [] if tables is None else tables
     on_success, on_error = STYLES[style]
 
-    def cancel(at: str) -> None:
-        booked[:] = [table for table in booked if table != at]
+    def cancel(call: Call) -> None:
+        booked[:] = [table for table in booked if table != call.args["at"]]
 
     @compensable(undo=cancel, **declared)
     def book(at: str) -> object:

@@ -31,8 +31,8 @@ from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider
 Call = Callable[[], object]
 Wrapper = Callable[[Call], object]
 
-KEYED = Guarantees(idempotent=True)
-SINGLE_WRITE = Guarantees(single_write=True)
+KEYED = True
+SINGLE_WRITE = True
 
 
 class BookingFailed(ToolException):
@@ -171,8 +171,8 @@ def test_only_a_single_write_is_busy_after_a_429(client: str, provider: Provider
     error = error_for(429, client, provider, wrap)
     refusals = (CLIENTS[client][1], stripe.RateLimitError)
 
-    busy = judge(error, guarantees=SINGLE_WRITE, refusals=())
-    keyed = judge(error, guarantees=KEYED, refusals=refusals)
+    busy = judge(error, single_write=SINGLE_WRITE, refusals=())
+    keyed = judge(error, idempotent=KEYED, refusals=refusals)
     undeclared = judge(error)
 
     assert isinstance(busy, PresumedRefusal)
@@ -189,7 +189,7 @@ def test_a_429_to_a_read_may_follow_the_write(provider: Provider, wrap: Wrapper)
 
     error = raised_by(wrap, lambda: httpx.get(provider.url).raise_for_status())
 
-    assert type(judge(error, guarantees=SINGLE_WRITE)) is ClassifiedFault
+    assert type(judge(error, single_write=SINGLE_WRITE)) is ClassifiedFault
 
 
 @pytest.mark.parametrize(
@@ -283,7 +283,7 @@ def test_the_model_reads_the_tool_exception_of_a_read(cause: Exception | None) -
 )
 def test_no_advice_would_hide_an_effect(error: Exception) -> None:
     assert str(judge(error)).endswith("declare a probe, or take an idempotency_key")
-    assert "declare" not in str(judge(error, guarantees=KEYED))
+    assert "declare" not in str(judge(error, idempotent=KEYED))
 
 
 def test_the_advice_survives_a_long_text() -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from langgraph.prebuilt import ToolNode
 
-from countermand import Countermand, compensable
+from countermand import Call, Countermand, compensable
 from countermand.saga.model.toolset import bound
 from countermand.settings import Settings
 from tests.support.own_graphs import chain, simulated_settings
@@ -15,8 +15,8 @@ REGION = ContextVar("region", default="home")
 MOORED: set[tuple[str, str]] = set()
 
 
-def cast_off(boat: str) -> None:
-    MOORED.discard((REGION.get(), boat))
+def cast_off(call: Call) -> None:
+    MOORED.discard((REGION.get(), call.args["boat"]))
 
 
 @compensable(undo=cast_off)

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Countermand, Guarantees, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
 from tests.support.own_graphs import GO, Scripted, simulated_settings
 from tests.support.providers.flaky_api import WINDOW, FlakyApi, RequestFault, flaky_api
 
-SOON = Guarantees(late_calls_within=timedelta(milliseconds=50))
+SOON = timedelta(milliseconds=50)
 ANY_ERROR = [lambda result: "error" in result]
 
 
@@ -49,7 +49,9 @@ def test_a_result_is_a_success_or_a_refusal_only_if_that_is_declared(
     sagas: Countermand, returned: object, state: SagaState
 ) -> None:
     @compensable(
-        undo=lambda: None, success=lambda result: result["booking"], refusals=[lambda result: result.endswith("full.")]
+        undo=lambda _: None,
+        success=lambda call: call.result["booking"],
+        refusals=[lambda call: call.result.endswith("full.")],
     )
     def book(what: str) -> object:
         del what
@@ -59,7 +61,7 @@ def test_a_result_is_a_success_or_a_refusal_only_if_that_is_declared(
 
 
 def test_a_function_in_refusals_does_not_make_another_error_a_success(sagas: Countermand) -> None:
-    @compensable(undo=lambda: None, refusals=[lambda result: result == "Sold out."])
+    @compensable(undo=lambda _: None, refusals=[lambda call: call.result == "Sold out."])
     def book(what: str) -> str:
         return f"Error: the {what} could not be saved"
 
@@ -71,14 +73,14 @@ def test_a_function_in_refusals_does_not_make_another_error_a_success(sagas: Cou
 def test_a_fault_that_a_tool_catches_is_no_refusal(
     sagas: Countermand, api: FlakyApi, fault: RequestFault, *, has_probe: bool
 ) -> None:
-    def probe(what: str) -> dict[str, str] | None:
-        return {"saved": what} if api.get(what) == "new" else None
+    def probe(call: Call) -> dict[str, str] | None:
+        return {"saved": call.args["what"]} if api.get(call.args["what"]) == "new" else None
 
     @compensable(
-        undo=lambda what: api.post(what, "old"),
+        undo=lambda call: api.post(call.args["what"], "old"),
         probe=probe if has_probe else None,
         refusals=ANY_ERROR,
-        guarantees=WINDOW,
+        late_calls_within=WINDOW,
     )
     def save(what: str) -> dict[str, str]:
         try:
@@ -108,10 +110,12 @@ def test_a_probe_confirms_a_returned_refusal_and_claims_no_earlier_effect(
 ) -> None:
     booked = {"taken"}
 
-    def cancel(what: str) -> None:
-        booked.discard(what)
+    def cancel(call: Call) -> None:
+        booked.discard(call.args["what"])
 
-    @compensable(undo=cancel, probe=lambda what: what in booked, refusals=ANY_ERROR, guarantees=SOON)
+    @compensable(
+        undo=cancel, probe=lambda call: call.args["what"] in booked, refusals=ANY_ERROR, late_calls_within=SOON
+    )
     def book(what: str) -> dict[str, str]:
         if what == "written":
             booked.add(what)
@@ -129,13 +133,13 @@ def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
 ) -> None:
     payments = {"last week": "50"}
 
-    def refund(result: str) -> None:
-        payments.pop(result, None)
+    def refund(call: Call[str]) -> None:
+        payments.pop(call.result, None)
 
-    def find(what: str) -> str | None:
-        return next((name for name, amount in payments.items() if amount == what), None)
+    def find(call: Call) -> str | None:
+        return next((name for name, amount in payments.items() if amount == call.args["what"]), None)
 
-    @compensable(undo=refund, probe=find, guarantees=SOON, refusals=[ValueError])
+    @compensable(undo=refund, probe=find, late_calls_within=SOON, refusals=[ValueError])
     def pay_instalment(what: str) -> str:
         if second == "lost":
             raise TimeoutError
@@ -159,7 +163,7 @@ def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
 def test_development_warns_once_of_text_that_may_be_an_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, returned: str, options: dict[str, Any], warnings: int
 ) -> None:
-    @compensable(undo=lambda: None, **options)
+    @compensable(undo=lambda _: None, **options)
     def book(what: str) -> str:
         del what
         return returned

@@ -3,10 +3,9 @@
 import pytest
 from pydantic import BaseModel
 
-from countermand import SagaState, ToolRefused
-from countermand.saga.model.tool_options import Guarantees
+from countermand import Call, SagaState, ToolRefused
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
+from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorators import compensable, read_only
 from tests.support.plans import PlannedStep
@@ -20,20 +19,22 @@ class Done(FrozenModel):
     what: str
 
 
-async def undo_any(call: StepContext, args: BaseModel, result: BaseModel | None) -> UndoResult:
-    UNDONE[call.step_key] = (args.model_dump(), result)
+async def undo_any(call: Call[BaseModel]) -> UndoResult:
+    UNDONE[call.key] = (call.args.model_dump(), call.result)
     return UndoResult(effective=True)
 
 
-async def always_unknown(_call: StepContext) -> ProbeResult[Done]:
+async def always_unknown(_call: Call) -> ProbeResult[Done]:
     return ProbeResult(ProbeAnswer.UNKNOWN)
 
 
 @compensable(
     undo=undo_any,
+    undo_by="fenced_key",
     probe=always_unknown,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def hang_picture(picture: str) -> Done:
     return Done(what=picture)
@@ -41,9 +42,11 @@ async def hang_picture(picture: str) -> Done:
 
 @compensable(
     undo=undo_any,
+    undo_by="fenced_key",
     probe=always_unknown,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 )
 async def paint_wall(wall: str) -> Done:
     return Done(what=wall)
@@ -71,7 +74,7 @@ async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: D
     ]
 
 
-async def undo_known_result(_call: StepContext, _result: BaseModel) -> UndoResult:
+async def undo_known_result(_call: Call) -> UndoResult:
     return UndoResult(effective=True)
 
 
@@ -79,6 +82,10 @@ def test_a_compensation_with_incompatible_parameters_is_rejected() -> None:
     async def hang_it(picture: str) -> Done:
         return Done(what=picture)
 
-    declare = compensable(undo=undo_known_result, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    declare = compensable(
+        undo=undo_known_result,
+        undo_by="fenced_key",
+        idempotent=True,
+    )
     with pytest.raises(ToolDeclarationError, match="needs an undo by key"):
         declare(hang_it)

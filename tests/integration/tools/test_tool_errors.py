@@ -21,7 +21,7 @@ def provider() -> Generator[Provider]:
 
 
 def group_tool(provider: Provider, **declared: Any) -> Any:
-    @compensable(undo=lambda: None, **declared)
+    @compensable(undo=lambda _: None, **declared)
     def create_group(what: str) -> str:
         try:
             with_boto3(provider.url)
@@ -85,7 +85,7 @@ def test_a_call_in_an_except_block_is_still_refused(sagas: Countermand, desk: De
 def test_a_429_does_not_repeat_an_earlier_write(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [200, 429]
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def order(what: str) -> str:
         with_httpx(provider.url)
         with_httpx(provider.url)
@@ -116,7 +116,7 @@ class Group(BaseModel):
 def test_a_tool_on_a_worker_gets_the_same_advice(sagas: Countermand, desk: Desk, provider: Provider) -> None:
     provider.statuses = [400]
 
-    @compensable(undo=lambda: None).on_worker
+    @compensable(undo=lambda _: None).on_worker
     def create_worker_group(what: str) -> Group:
         with_boto3(provider.url)
         return Group(what=what)

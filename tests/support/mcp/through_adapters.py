@@ -12,7 +12,7 @@ from langchain.agents import create_agent
 from langchain_core.tools import ToolException
 from langchain_mcp_adapters.client import MultiServerMCPClient
 
-from countermand import Countermand, Execution, Guarantees, SagaRolledBack, compensable
+from countermand import Countermand, Guarantees, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel
 
 
@@ -21,9 +21,9 @@ async def main(url: str) -> None:
     tools = {tool.name: tool for tool in await client.get_tools()}
     sagas, fenced = Countermand(), Guarantees(idempotent=True, rejects_late_calls=True)
     # The shop loses three responses. A fourth attempt would get one, and so hide how the error is classified.
-    limited = Execution(max_attempts=3)
+
     for name, amount, refusals in (("charge", 5, None), ("charge_in_words", 5000, (ToolException,))):
-        declare = compensable(undo=tools["refund_charge"], guarantees=fenced, execution=limited, refusals=refusals)
+        declare = compensable(undo=tools["refund_charge"], guarantees=fenced, max_attempts=3, refusals=refusals)
         charge = declare(tools[name])
         agent = create_agent(ScriptedModel.calling(name, {"amount": amount}), [charge])
         try:

@@ -6,9 +6,8 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import ProbeResult, StepContext, UndoResult
+from countermand import Call, ProbeResult, StepContext, UndoResult
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import Cost, Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.tools import ProbeAnswer
@@ -39,26 +38,38 @@ class Paid(FrozenModel):
     details: JsonObject = Field(default={})
 
 
-async def refund_payout(call: StepContext, _result: Paid | None) -> UndoResult:
+async def refund_payout(call: Call) -> UndoResult:
     """Refund a payout."""
-    return UndoResult(effective=PAYMENTS.pop(call.step_key, None) is not None, detail="\ud800")
+    return UndoResult(effective=PAYMENTS.pop(call.key, None) is not None, detail="\ud800")
 
 
-async def _find(call: StepContext, account: int, amount: int, currency: str, note: str) -> ProbeResult[Paid]:
-    if call.step_key not in PAYMENTS:
+async def _find(call: Call) -> ProbeResult[Paid]:
+    if call.key not in PAYMENTS:
         return ProbeResult(ProbeAnswer.NOT_LANDED)
-    return ProbeResult(ProbeAnswer.LANDED, _paid(Pay(account=account, amount=amount, currency=currency, note=note)))
+    return ProbeResult(
+        ProbeAnswer.LANDED,
+        _paid(
+            Pay(
+                account=call.args["account"],
+                amount=call.args["amount"],
+                currency=call.args["currency"],
+                note=call.args["note"],
+            )
+        ),
+    )
 
 
-async def _price(amount: int, currency: str) -> Money:
-    return Money(amount=amount, currency=currency)
+async def _price(call: Call) -> Money:
+    return Money(amount=call.args["amount"], currency=call.args["currency"])
 
 
 @compensable(
     undo=refund_payout,
+    undo_by="fenced_key",
     probe=_find,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost=Cost(_price),
+    probe_by="key",
+    idempotent=True,
+    price=_price,
 ).on_worker
 @tool(args_schema=Pay)
 async def pay_out(call: StepContext, account: int, amount: int, currency: str, note: str) -> Paid:

@@ -3,8 +3,7 @@
 from collections import defaultdict
 from pathlib import Path
 
-from countermand import FrozenModel, ProbeResult, StepContext, UndoResult, compensable
-from countermand.saga.model.tool_options import Guarantees
+from countermand import Call, FrozenModel, ProbeResult, StepContext, UndoResult, compensable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.tools import ProbeAnswer
 
@@ -20,17 +19,19 @@ class Charge(FrozenModel):
 
 
 def make_charge(account: str) -> ToolSpec[Charge, Charge]:
-    async def refund_account(_call: StepContext, _result: Charge | None) -> UndoResult:
+    async def refund_account(_call: Call) -> UndoResult:
         return UndoResult(effective=True)
 
-    async def find(_call: StepContext) -> ProbeResult[Charge]:
+    async def find(_call: Call) -> ProbeResult[Charge]:
         return ProbeResult(ProbeAnswer.UNKNOWN)
 
     @compensable(
         undo=refund_account,
+        undo_by="fenced_key",
         probe=find,
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        cost="free",
+        probe_by="key",
+        idempotent=True,
+        price="free",
     ).on_worker
     async def charge(call: StepContext) -> Charge:
         charged[call.saga_id].append(account)

@@ -6,16 +6,14 @@ from typing import Any
 from langchain_core.tools import tool
 
 from countermand import (
-    Cost,
+    Call,
     FrozenModel,
-    Guarantees,
     Money,
     Principal,
     StepContext,
     ToolRefused,
     Toolset,
     ToolUnavailable,
-    Trust,
     UndoResult,
     compensable,
     irreversible,
@@ -47,18 +45,18 @@ def _post(call: StepContext, account: str, amount: int = 100, voucher: str | Non
     return Posted()
 
 
-def _reverse(call: StepContext, call_key: str, account: str) -> UndoResult:
-    principals[account].add(("undo", call.principal))
-    return UndoResult(effective=booked[account].pop(call_key, None) is not None)
+def _reverse(call: Call) -> UndoResult:
+    principals[call.args["account"]].add(("undo", call.step.principal))
+    return UndoResult(effective=booked[call.args["account"]].pop(call.key, None) is not None)
 
 
-def _find(call: StepContext, call_key: str, account: str) -> Posted | None:
-    principals[account].add(("probe", call.principal))
-    return Posted() if call_key in booked[account] else None
+def _find(call: Call) -> Posted | None:
+    principals[call.args["account"]].add(("probe", call.step.principal))
+    return Posted() if call.key in booked[call.args["account"]] else None
 
 
-def _price(amount: int) -> Money:
-    return Money(amount=amount, currency="eur")
+def _price(call: Call) -> Money:
+    return Money(amount=call.args["amount"], currency="eur")
 
 
 def _read(account: str, amount: int = 100) -> Posted:  # noqa: ARG001 - tests pass the same arguments to every tool
@@ -66,29 +64,33 @@ def _read(account: str, amount: int = 100) -> Posted:  # noqa: ARG001 - tests pa
     return Posted()
 
 
-def _owns_voucher(voucher_id: str, principal: Principal) -> bool:
-    return voucher_id == principal.user
+def _owns_voucher(call: Call) -> bool:
+    return call.args["voucher_id"] == call.principal.user
 
 
 _EFFECT: dict[str, Any] = {
     "probe": _find,
-    "cost": Cost(_price),
-    "guarantees": Guarantees(idempotent=True, rejects_late_calls=True),
-    "trust": Trust(argument_ids={"voucher": "voucher"}),
+    "probe_by": "key",
+    "price": _price,
+    "idempotent": True,
+    "argument_ids": {"voucher": "voucher"},
 }
 _DEBITS: dict[str, dict[str, Any]] = {
-    "redeem": {"trust": Trust(sensitive=("voucher",))},
-    "cash_in": {"trust": Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})},
+    "redeem": {"argument_ids": {}, "sensitive": ["voucher"]},
+    "cash_in": {"owns": {"voucher": _owns_voucher}},
     "debit": {},
-    "buy": {"cost": Cost(_price, purchase="account")},
-    "deliver": {"cost": Cost(_price, purchase="account", paid_by="buy")},
+    "buy": {"purchase": "account"},
+    "deliver": {"purchase": "account", "paid_by": "buy"},
 }
 
 BANK = Toolset(
-    *(compensable(undo=_reverse, **_EFFECT | options)(tool(name)(_post)) for name, options in _DEBITS.items()),
+    *(
+        compensable(undo=_reverse, undo_by="fenced_key", **_EFFECT | options)(tool(name)(_post))
+        for name, options in _DEBITS.items()
+    ),
     irreversible(approval="always", **_EFFECT)(tool("wire")(_post)),
-    read_only(trust=Trust(result_ids={"code": "voucher"}))(tool("get_voucher")(_read)),
-    read_only(trust=Trust(untrusted_output=True))(tool("read_letter")(_read)),
+    read_only(result_ids={"code": "voucher"})(tool("get_voucher")(_read)),
+    read_only(untrusted_output=True)(tool("read_letter")(_read)),
 )
 debit = BANK["debit"]
 wire = BANK["wire"]

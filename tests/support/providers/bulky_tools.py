@@ -6,10 +6,18 @@ from collections import Counter
 from pydantic import Field
 from temporalio import workflow
 
-from countermand import ProbeResult, SagaReport, SagaRolledBack, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand import (
+    Call,
+    ProbeResult,
+    SagaReport,
+    SagaRolledBack,
+    StepContext,
+    ToolRefused,
+    ToolUnavailable,
+    UndoResult,
+)
 from countermand.saga import workflow_saga
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, JsonObject, SagaOptions
 from countermand.tools import ProbeAnswer
@@ -54,22 +62,25 @@ class Store:
 STORE = Store()
 
 
-async def drop_bulk(call: StepContext, bulk: Bulk, body: str, result: Stored | None) -> UndoResult:
+async def drop_bulk(call: Call[Stored]) -> UndoResult:
     """Delete what was stored."""
-    if bulk.stuck and call.saga_id not in STORE.back:
-        raise ToolUnavailable("e" * bulk.undo_error)
-    STORE.tombstones.add(call.step_key)
-    had = STORE.standing.pop(call.step_key, None)
+    if call.args["bulk"].stuck and call.step.saga_id not in STORE.back:
+        raise ToolUnavailable("e" * call.args["bulk"].undo_error)
+    STORE.tombstones.add(call.key)
+    had = STORE.standing.pop(call.key, None)
     if had is not None:
-        STORE.undo_order.append(call.step_key)
-        STORE.undone_with[call.step_key] = (len(body), None if result is None else len(result.body))
-    return UndoResult(effective=had is not None, detail="d" * bulk.detail)
+        STORE.undo_order.append(call.key)
+        STORE.undone_with[call.key] = (
+            len(call.args["body"]),
+            None if call.result_or_none is None else len(call.result.body),
+        )
+    return UndoResult(effective=had is not None, detail="d" * call.args["bulk"].detail)
 
 
-async def find_bulk(call: StepContext, bulk: Bulk) -> ProbeResult[Stored]:
+async def find_bulk(call: Call) -> ProbeResult[Stored]:
     """Find out whether the object is stored."""
-    if call.step_key in STORE.standing:
-        return ProbeResult(ProbeAnswer.LANDED, Stored(body="r" * bulk.result))
+    if call.key in STORE.standing:
+        return ProbeResult(ProbeAnswer.LANDED, Stored(body="r" * call.args["bulk"].result))
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
@@ -90,10 +101,13 @@ async def _store(call: StepContext, bulk: Bulk, body: str) -> Stored:
 
 @compensable(
     undo=drop_bulk,
+    undo_by="fenced_key",
     probe=find_bulk,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(max_attempts=1, parallel=True, max_bytes=LARGEST_MAX_BYTES),
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    max_attempts=1,
+    max_bytes=LARGEST_MAX_BYTES,
 )
 async def store_bulk(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store a large object."""
@@ -102,10 +116,12 @@ async def store_bulk(call: StepContext, bulk: Bulk, body: str) -> Stored:
 
 @compensable(
     undo=drop_bulk,
+    undo_by="fenced_key",
     probe=find_bulk,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(max_attempts=1),
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    max_attempts=1,
 )
 async def store_modest(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store an object within the default size limit."""
@@ -114,10 +130,13 @@ async def store_modest(call: StepContext, bulk: Bulk, body: str) -> Stored:
 
 @compensable(
     undo=drop_bulk,
+    undo_by="fenced_key",
     probe=find_bulk,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(max_attempts=1, max_bytes=STORED_MAX_BYTES),
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    max_attempts=1,
+    max_bytes=STORED_MAX_BYTES,
 )
 async def store_huge(call: StepContext, bulk: Bulk, body: str) -> Stored:
     """Store an object that Temporal can't keep."""

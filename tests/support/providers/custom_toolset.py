@@ -3,8 +3,7 @@
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import ProbeResult, StepContext, UndoResult
-from countermand.saga.model.tool_options import Guarantees
+from countermand import Call, ProbeResult, StepContext, UndoResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
@@ -29,27 +28,29 @@ class PaidOut(FrozenModel):
 closed_accounts: set[str] = set()
 
 
-async def refund(call: StepContext, account: str, _result: PaidOut | None) -> UndoResult:
+async def refund(call: Call) -> UndoResult:
     """Refund a payment."""
-    if account in closed_accounts:
+    if call.args["account"] in closed_accounts:
         # A validation error is not retried.
         PaidOut.model_validate({})
-    was_paid = call.step_key in paid_keys
-    paid_keys.discard(call.step_key)
+    was_paid = call.key in paid_keys
+    paid_keys.discard(call.key)
     return UndoResult(effective=was_paid)
 
 
-async def _find(call: StepContext, account: str) -> ProbeResult[PaidOut]:
-    if call.step_key in paid_keys:
-        return ProbeResult(ProbeAnswer.LANDED, PaidOut(account=account))
+async def _find(call: Call) -> ProbeResult[PaidOut]:
+    if call.key in paid_keys:
+        return ProbeResult(ProbeAnswer.LANDED, PaidOut(account=call.args["account"]))
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 @compensable(
     undo=refund,
+    undo_by="fenced_key",
     probe=_find,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 ).on_worker
 @tool(args_schema=PayOut)
 async def spend(call: StepContext, account: str) -> PaidOut:

@@ -10,7 +10,7 @@ from typing import Generic, Literal, TypeVar
 from pydantic import BaseModel
 
 from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
-from countermand.saga.model.tool_options import Execution, Guarantees, OnFailure
+from countermand.saga.model.tool_options import OnFailure
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel
@@ -29,8 +29,6 @@ CallFault = Literal[
 """How an attempt fails. ``late``: it hangs until it times out, and takes effect only after its undo has finished."""
 
 START_TO_CLOSE = timedelta(seconds=0.6)
-
-_FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
 class CallFaults(FrozenModel):
@@ -200,15 +198,12 @@ def faulty_tool(
         undo_name=f"undo_{name}" if can_undo else None,
         probe=probe,
         undoes_by_key=True,
-        guarantees=replace(_FENCED, late_calls_within=start_to_close),
-        execution=Execution(
-            timeout=start_to_close,
-            max_attempts=attempts,
-            undo_timeout=start_to_close,
-            undo_attempts=3,
-            on_failure=on_failure,
-            parallel=True,
-        ),
+        idempotent=True,
+        rejects_late_calls=True,
+        late_calls_within=start_to_close,
+        declared_timeout=start_to_close,
+        max_attempts=attempts,
+        on_failure=on_failure,
     )
 
 
@@ -232,7 +227,7 @@ send_note = faulty_tool("send_note", MAIL, effect=EffectKind.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
 send_note_patiently = replace(
     faulty_tool("send_note_patiently", MAIL, effect=EffectKind.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
-    guarantees=replace(_FENCED, late_calls_within=START_TO_CLOSE),
+    late_calls_within=START_TO_CLOSE,
 )
 look_up = ToolSpec(
     name="look_up",
@@ -241,7 +236,8 @@ look_up = ToolSpec(
     args=CallFaults,
     result=Made,
     forward=_look,
-    execution=Execution(timeout=START_TO_CLOSE, max_attempts=2, parallel=True),
+    declared_timeout=START_TO_CLOSE,
+    max_attempts=2,
 )
 
 TOOLS = Toolset(

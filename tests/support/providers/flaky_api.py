@@ -14,12 +14,12 @@ from typing import Any, Literal, cast
 import httpx
 from typing_extensions import override
 
-from countermand import Guarantees, compensable, irreversible, restorable
+from countermand import Call, compensable, irreversible, restorable
 
 DELAY = 0.4
 """Seconds by which a late request lands after its error, or a read lags behind its write."""
 
-WINDOW = Guarantees(late_calls_within=timedelta(seconds=3 * DELAY))
+WINDOW = timedelta(seconds=3 * DELAY)
 
 RequestFault = Literal[
     "refused", "400", "429", "503", "503 after", "500 after", "answer lost", "request lost", "late", "read lags"
@@ -83,14 +83,14 @@ class FlakyApi(ThreadingHTTPServer):
         body = {"name": name, "value": value, "key": key}
         return self.client.post(f"http://127.0.0.1:{port}", json=body).raise_for_status().text
 
-    def tool(self, kind: str, guarantees: Guarantees = WINDOW, **options: Any) -> Any:  # noqa: C901 - five kinds
+    def tool(self, kind: str, window: timedelta | None = WINDOW, **options: Any) -> Any:  # noqa: C901 - five kinds
         """A tool named after its kind, which makes ``what`` new. Each test gets functions of its own."""
 
-        def undo(what: str) -> None:
-            self.post(what, "old")
+        def undo(call: Call) -> None:
+            self.post(call.args["what"], "old")
 
-        def probe(what: str) -> str | None:
-            return "ok" if self.get(what) == "new" else None
+        def probe(call: Call) -> str | None:
+            return "ok" if self.get(call.args["what"]) == "new" else None
 
         def write(what: str) -> str:
             """Write a value."""
@@ -100,35 +100,35 @@ class FlakyApi(ThreadingHTTPServer):
             """Write a value."""
             return self.post(what, key=idempotency_key)
 
-        def undo_by_key(what: str, call_key: str) -> None:
-            self.post(what, "old", f"undo {call_key}")
+        def undo_by_key(call: Call) -> None:
+            self.post(call.args["what"], "old", f"undo {call.key}")
 
-        def read(what: str) -> dict[str, str]:
-            return {"state": self.get(what)}
+        def read(call: Call) -> dict[str, str]:
+            return {"state": self.get(call.args["what"])}
 
-        def restore(what: str, value: dict[str, str]) -> None:
-            self.post(what, value["state"])
+        def restore(call: Call) -> None:
+            self.post(call.args["what"], call.value["state"])
 
         write.__name__ = write_with_key.__name__ = kind
         match kind:
             case "key":
-                keyed = Guarantees(idempotent=True, late_calls_within=guarantees.late_calls_within)
-                return compensable(undo=undo_by_key, guarantees=keyed, **options)(write_with_key)
+                return compensable(undo=undo_by_key, undo_by="key", late_calls_within=window, **options)(write_with_key)
             case "probe":
                 options.setdefault("probe", probe)
-                return compensable(undo=undo, guarantees=guarantees, **options)(write)
+                return compensable(undo=undo, late_calls_within=window, **options)(write)
             case "read":
                 return restorable(
                     read=read,
                     write=restore,
-                    sets=lambda: {"state": "new"},
-                    guarantees=guarantees,
+                    locks="what:{args.what}",
+                    sets=lambda _: {"state": "new"},
+                    late_calls_within=window,
                     **options,
                 )(write)
             case "mail":
-                return irreversible(approval="never", probe=probe, guarantees=guarantees, **options)(write)
+                return irreversible(approval="never", probe=probe, late_calls_within=window, **options)(write)
             case _:
-                return compensable(undo=undo, guarantees=guarantees, **options)(write)
+                return compensable(undo=undo, late_calls_within=window, **options)(write)
 
 
 class _Handler(BaseHTTPRequestHandler):

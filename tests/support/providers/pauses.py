@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from temporalio.client import WorkflowHandle
 
-from countermand import Execution, FrozenModel, SagaReport, ToolRefused, read_only
+from countermand import FrozenModel, SagaReport, ToolRefused, read_only
 from tests.support.plans import PlannedSaga, PlannedStep
 from tests.support.sagas.env import SagaEnv
 
@@ -41,7 +41,7 @@ REFUSED = PlannedStep(tool="pause_saga", args={"name": ""})
 """A step that fails at once."""
 
 
-@read_only(execution=Execution(timeout=timedelta(minutes=2))).on_worker
+@read_only(timeout=timedelta(minutes=2)).on_worker
 async def pause_saga(name: str) -> Paused:
     """Wait for the test."""
     pause = _PAUSES.get(name)

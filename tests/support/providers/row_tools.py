@@ -4,8 +4,7 @@ import asyncio
 from datetime import timedelta
 from typing import Literal
 
-from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
-from countermand.saga.model.tool_options import Guarantees
+from countermand import Call, ProbeResult, ToolRefused, ToolUnavailable, UndoResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
@@ -39,32 +38,32 @@ DROPPED: dict[str, list[int]] = {}
 """The steps that were undone, in order, by saga."""
 
 
-async def drop_rows(
-    call: StepContext, undo: Literal["", "unavailable", "cancelled"], _result: Kept | None
-) -> UndoResult:
+async def drop_rows(call: Call) -> UndoResult:
     """Delete the rows."""
-    if undo == "unavailable":
+    if call.args["undo"] == "unavailable":
         raise ToolUnavailable("no connection", retry_after=timedelta(milliseconds=10))
-    if undo == "cancelled":
+    if call.args["undo"] == "cancelled":
         # As a library does that cancels its requests when it loses a connection.
         raise asyncio.CancelledError
-    dropped = DROPPED.setdefault(call.saga_id, [])
-    if call.step_no in dropped:
+    dropped = DROPPED.setdefault(call.step.saga_id, [])
+    if call.step.step_no in dropped:
         return UndoResult(effective=False)
-    dropped.append(call.step_no)
+    dropped.append(call.step.step_no)
     return UndoResult(effective=True)
 
 
-async def find_rows(_call: StepContext) -> ProbeResult[Kept]:
+async def find_rows(_call: Call) -> ProbeResult[Kept]:
     """Find no rows, since every call gets its answer."""
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
 @compensable(
     undo=drop_rows,
+    undo_by="fenced_key",
     probe=find_rows,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
+    probe_by="key",
+    idempotent=True,
+    price="free",
 ).on_worker
 async def keep_rows(
     *,

@@ -8,9 +8,9 @@ from langchain_core.tools import tool
 from temporalio.client import Client
 
 from countermand import (
+    Call,
     Failed,
     FrozenModel,
-    Guarantees,
     Pending,
     StepContext,
     ToolRefused,
@@ -68,33 +68,32 @@ async def _refund_once(
     return None
 
 
-async def _recall(
-    call: StepContext,
-    *,
-    deadline: timedelta,
-    poll_after: timedelta,
-    refund_within: timedelta | None,
-    can_stop: bool,
-    reference: str | None,
-    undo_reference: str | None,
-) -> Pending | UndoResult | None:
-    books = BOOKS[call.saga_id]
-    assert reference == "tr_1"
-    if undo_reference:
-        return Pending(reference=undo_reference, deadline=deadline) if books.transfer == "refunding" else None
+async def _recall(call: Call) -> Pending | UndoResult | None:
+    books = BOOKS[call.step.saga_id]
+    transfer = Transfer(**call.args)
+    assert call.reference == "tr_1"
+    if call.undo_reference:
+        is_refunding = books.transfer == "refunding"
+        return Pending(reference=call.undo_reference, deadline=transfer.deadline) if is_refunding else None
     if books.transfer == "paid":
-        return await _refund_once(call, refund_within, poll_after, Paid(receipt=7))
-    if can_stop:
+        return await _refund_once(call.step, transfer.refund_within, transfer.poll_after, Paid(receipt=7))
+    if transfer.can_stop:
         books.transfer = "stopped"
-    return UndoResult(effective=can_stop)
+    return UndoResult(effective=transfer.can_stop)
 
 
-async def _look_up(call: StepContext, deadline: timedelta, poll_after: timedelta) -> Paid | Pending | Failed | None:
-    answers = {"pending": pending(deadline, poll_after), "paid": Paid(receipt=7), "declined": Failed(reason="no funds")}
-    return answers.get(BOOKS[call.saga_id].transfer)
+async def _look_up(call: Call) -> Paid | Pending | Failed | None:
+    answers = {
+        "pending": pending(call.args["deadline"], call.args["poll_after"]),
+        "paid": Paid(receipt=7),
+        "declined": Failed(reason="no funds"),
+    }
+    return answers.get(BOOKS[call.step.saga_id].transfer)
 
 
-@compensable(undo=_recall, probe=_look_up, guarantees=Guarantees(late_calls_within=timedelta(seconds=10))).on_worker
+@compensable(
+    undo=_recall, undo_by="reference", probe=_look_up, probe_by="key", late_calls_within=timedelta(seconds=10)
+).on_worker
 @tool(args_schema=Transfer)
 async def slow_transfer(
     call: StepContext, deadline: timedelta, poll_after: timedelta, **_for_undo: object
@@ -104,7 +103,9 @@ async def slow_transfer(
     return pending(deadline, poll_after)
 
 
-@compensable(undo=_refund_once).on_worker
+@compensable(
+    undo=lambda call: _refund_once(call.step, call.args["refund_within"], call.args["poll_after"], call.result)
+).on_worker
 @tool(args_schema=Transfer)
 async def blind_transfer(
     call: StepContext, deadline: timedelta, poll_after: timedelta, **_for_undo: object
@@ -114,8 +115,8 @@ async def blind_transfer(
     return pending(deadline, poll_after)
 
 
-async def _unbook(call: StepContext, what: str) -> None:
-    BOOKS[call.saga_id].booked.remove(what)
+async def _unbook(call: Call) -> None:
+    BOOKS[call.step.saga_id].booked.remove(call.args["what"])
 
 
 @compensable(undo=_unbook).on_worker

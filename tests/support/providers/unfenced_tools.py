@@ -3,7 +3,6 @@
 from datetime import timedelta
 
 from countermand import ProbeResult, StepContext, UndoResult
-from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind
@@ -50,8 +49,10 @@ hold_unfenced = ToolSpec(
     undo=_undo,
     undo_name="undo_hold_unfenced",
     probe=_probe,
-    execution=Execution(timeout=START_TO_CLOSE, max_attempts=1),
-    guarantees=Guarantees(idempotent=True, late_calls_within=START_TO_CLOSE),
+    declared_timeout=START_TO_CLOSE,
+    max_attempts=1,
+    idempotent=True,
+    late_calls_within=START_TO_CLOSE,
     undoes_by_key=True,
 )
 

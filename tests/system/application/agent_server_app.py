@@ -15,7 +15,7 @@ from langchain_core.tools import BaseTool, ToolException, tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 
-from countermand import Countermand, Trust, compensable, read_only
+from countermand import Call, Countermand, compensable, read_only
 from countermand.testing import until
 from tests.support.own_graphs import Obedient
 
@@ -30,8 +30,8 @@ def _book(what: str) -> str:
     return str(booking)
 
 
-def _cancel(result: str) -> None:
-    Path(result).rename(Path(result).with_suffix(".cancelled"))
+def _cancel(call: Call[str]) -> None:
+    Path(call.result).rename(Path(call.result).with_suffix(".cancelled"))
 
 
 @compensable(undo=_cancel)
@@ -57,7 +57,7 @@ async def wait(what: str) -> str:
     return "open"
 
 
-@read_only(trust=Trust(untrusted_output=True))
+@read_only(untrusted_output=True)
 @tool
 def browse(what: str) -> str:
     """Read a web page."""

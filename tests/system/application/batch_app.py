@@ -18,7 +18,7 @@ from typing import Any
 
 from langchain.agents import create_agent
 
-from countermand import Countermand, Guarantees, StepContext, compensable
+from countermand import Call, Countermand, StepContext, compensable
 from tests.system.application.held_app import Planner
 
 GRAPH = "clerk"
@@ -48,18 +48,23 @@ def _find(what: str, call_key: str) -> str | None:
     return next(map(str, Path(what).parent.glob(f"*.{call_key}.*")), None)
 
 
-def _cancel(what: str, call_key: str) -> None:
-    if booking := _find(what, call_key):
+def _cancel(call: Call) -> None:
+    if booking := _find(call.args["what"], call.key):
         Path(booking).unlink()
 
 
-@compensable(undo=_cancel)
+@compensable(undo=_cancel, undo_by="key")
 def keyed(what: str, idempotency_key: str) -> str:
     """Book once for each key."""
     return _book(f"{what}.{idempotency_key}.once")
 
 
-@compensable(undo=_cancel, probe=_find, guarantees=Guarantees(late_calls_within=timedelta(seconds=2)))
+@compensable(
+    undo=_cancel,
+    probe=lambda call: _find(call.args["what"], call.key),
+    probe_by="key",
+    late_calls_within=timedelta(seconds=2),
+)
 def probed(what: str, call: StepContext) -> str:
     """Book each time."""
     return _book(f"{what}.{call.key}.{uuid.uuid4().hex}")

@@ -14,11 +14,11 @@ from pathlib import Path
 from langchain.agents import create_agent
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, Guarantees, SagaRolledBack, compensable
+from countermand import Call, Countermand, SagaRolledBack, compensable
 from tests.support.chats import Chat
 from tests.support.own_graphs import Obedient
 
-PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=100))
+PROMPT = timedelta(milliseconds=100)
 moments_left: list[int] = []
 
 
@@ -35,23 +35,23 @@ def _reach_moment() -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _cancel(what: str) -> None:
+def _cancel(call: Call) -> None:
     with _dangerous():
-        Path(what).unlink(missing_ok=True)
+        Path(call.args["what"]).unlink(missing_ok=True)
 
 
-def _find(what: str) -> str | None:
-    return what if Path(what).exists() else None
+def _find(call: Call) -> str | None:
+    return call.args["what"] if Path(call.args["what"]).exists() else None
 
 
-@compensable(undo=_cancel, probe=_find, guarantees=PROMPT)
+@compensable(undo=_cancel, probe=_find, late_calls_within=PROMPT)
 def rent(what: str) -> str:
     with _dangerous():
         Path(what).touch(exist_ok=False)
     return what
 
 
-@compensable(undo=_cancel, probe=_find, guarantees=PROMPT, approval="always")
+@compensable(undo=_cancel, probe=_find, late_calls_within=PROMPT, approval="always")
 def rent_if_approved(what: str) -> str:
     Path(what).touch(exist_ok=False)
     return what

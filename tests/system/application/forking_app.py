@@ -7,16 +7,18 @@ from contextvars import ContextVar
 from datetime import timedelta
 from pathlib import Path
 
-from countermand import Countermand, CountermandError, Execution, Principal, compensable
+from countermand import Call, Countermand, CountermandError, Principal, compensable
 
 TENANT = ContextVar("tenant", default="public")
 
 
-def _cancel(folder: str) -> None:
-    Path(folder, TENANT.get()).unlink(missing_ok=True)
+def _cancel(call: Call) -> None:
+    Path(call.args["folder"], TENANT.get()).unlink(missing_ok=True)
 
 
-@compensable(undo=_cancel, execution=Execution(undo_attempts=1))
+@compensable(
+    undo=_cancel,
+)
 def book_for_tenant(folder: str) -> None:
     Path(folder, TENANT.get()).touch()
 

@@ -21,7 +21,7 @@ from langchain_core.outputs import ChatGeneration, ChatResult
 from langchain_core.tools import tool
 from typing_extensions import override
 
-from countermand import Countermand, Execution, Guarantees, StepContext, ToolRefused, compensable
+from countermand import Call, Countermand, StepContext, ToolRefused, compensable
 from countermand.agents.chat.served_graph import ServedGraph
 from tests.support.own_graphs import Scripted
 
@@ -37,9 +37,9 @@ def reach(order: str, point: str) -> None:
             threading.Event().wait(0.05)
 
 
-def cancel(order: str, call_key: str) -> None:
-    reach(order, "undo")
-    for booking in Path(order.split(maxsplit=1)[0]).glob(f"*.{call_key.replace('/', '-')}.booked"):
+def cancel(call: Call) -> None:
+    reach(call.args["order"], "undo")
+    for booking in Path(call.args["order"].split(maxsplit=1)[0]).glob(f"*.{call.key.replace('/', '-')}.booked"):
         booking.unlink(missing_ok=True)
 
 
@@ -56,27 +56,28 @@ def _book(order: str, what: str, key: str) -> str:
     return what
 
 
-_KEYED = Guarantees(idempotent=True, rejects_late_calls=True)
-
-
 # A call is held while a test brings its other orders to their points, which takes long on a busy machine.
-@compensable(undo=cancel, guarantees=_KEYED, execution=Execution(timeout=timedelta(minutes=5)))
+@compensable(undo=cancel, undo_by="fenced_key", timeout=timedelta(minutes=5))
 def book(order: str, what: str, idempotency_key: str) -> str:
     """Book something."""
     return _book(order, what, idempotency_key)
 
 
-@compensable(undo=cancel, guarantees=_KEYED, approval="always")
+@compensable(undo=cancel, undo_by="fenced_key", approval="always")
 def book_approved(order: str, what: str, idempotency_key: str) -> str:
     """Book something dear."""
     return _book(order, what, idempotency_key)
 
 
-def _find(order: str, what: str) -> str | None:
-    return what if any(Path(order.split(maxsplit=1)[0]).glob(f"{what}.*.booked")) else None
+def _find(call: Call) -> str | None:
+    return (
+        call.args["what"]
+        if any(Path(call.args["order"].split(maxsplit=1)[0]).glob(f"{call.args['what']}.*.booked"))
+        else None
+    )
 
 
-@compensable(undo=cancel, probe=_find, guarantees=Guarantees(late_calls_within=timedelta(seconds=10)))
+@compensable(undo=cancel, probe=_find, late_calls_within=timedelta(seconds=10))
 def book_probed(order: str, what: str, call: StepContext) -> str:
     """Book something at a provider without keys."""
     reach(order, "probed") if (booked := _book(order, what, call.key)) == "hotel" else None

@@ -16,7 +16,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import wrap_tool_call
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, Guarantees, Principal, StepContext, compensable
+from countermand import Call, Countermand, Principal, StepContext, compensable
 from tests.support.audit.held_appends import HeldAppends
 from tests.support.own_graphs import GO, THREAD, Scripted
 
@@ -60,22 +60,27 @@ def _cancel(result: str) -> None:
         Path(result).rename(f"{result}.cancelled")
 
 
-def _cancel_by_key(what: str, call_key: str) -> None:
-    if booking := _find(what, call_key):
+def _cancel_by_key(call: Call) -> None:
+    if booking := _find(call.args["what"], call.key):
         _cancel(booking)
 
 
-@compensable(undo=_cancel)
+@compensable(undo=lambda call: _cancel(call.result))
 def bare(what: str) -> str:
     return _book(what, "", uuid.uuid4().hex)
 
 
-@compensable(undo=_cancel, probe=_find, guarantees=Guarantees(late_calls_within=NO_DELAY))
+@compensable(
+    undo=lambda call: _cancel(call.result),
+    probe=lambda call: _find(call.args["what"], call.key),
+    probe_by="key",
+    late_calls_within=NO_DELAY,
+)
 def probed(what: str, call: StepContext) -> str:
     return _book(what, call.key, uuid.uuid4().hex)
 
 
-@compensable(undo=_cancel_by_key, guarantees=Guarantees(idempotent=True, late_calls_within=NO_DELAY))
+@compensable(undo=_cancel_by_key, undo_by="key", late_calls_within=NO_DELAY)
 def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 

@@ -12,20 +12,20 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from countermand import Countermand, Execution, Guarantees, SagaRolledBack, StepContext, compensable
+from countermand import Call, Countermand, SagaRolledBack, StepContext, compensable
 
 NAME = "refunding"
-_IMPATIENT = Execution(lock_timeout=timedelta(seconds=5))
+_IMPATIENT = timedelta(seconds=5)
 _THREADS = 2
 
 
-def _cancel(result: str) -> None:
+def _cancel(call: Call[str]) -> None:
     with suppress(FileNotFoundError):
-        Path(result).rename(f"{result}.cancelled")
+        Path(call.result).rename(f"{call.result}.cancelled")
 
 
-def _find(order: str, call_key: str) -> str | None:
-    return next(map(str, Path(order).parent.glob(f"*.{call_key}.*.refunded")), None)
+def _find(call: Call) -> str | None:
+    return next(map(str, Path(call.args["order"]).parent.glob(f"*.{call.key}.*.refunded")), None)
 
 
 def _refund(order: str, key: str) -> str:
@@ -35,7 +35,7 @@ def _refund(order: str, key: str) -> str:
     return str(refund)
 
 
-@compensable(undo=_cancel, once_per=["order"], execution=_IMPATIENT)
+@compensable(undo=_cancel, once_per="{args.order}", lock_timeout=_IMPATIENT)
 def bare_refund(order: str) -> str:
     return _refund(order, "")
 
@@ -43,9 +43,10 @@ def bare_refund(order: str) -> str:
 @compensable(
     undo=_cancel,
     probe=_find,
-    once_per=["order"],
-    execution=_IMPATIENT,
-    guarantees=Guarantees(late_calls_within=timedelta(milliseconds=100)),
+    probe_by="key",
+    once_per="{args.order}",
+    lock_timeout=_IMPATIENT,
+    late_calls_within=timedelta(milliseconds=100),
 )
 def probed_refund(order: str, call: StepContext) -> str:
     return _refund(order, call.key)

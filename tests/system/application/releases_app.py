@@ -19,7 +19,7 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
 
-from countermand import Countermand, CountermandError, Execution, ToolUnavailable, compensable
+from countermand import Call, Countermand, CountermandError, Execution, ToolUnavailable, compensable
 
 RELEASE = os.environ.get("RELEASE", "old")
 BOOKED = Path("booked")
@@ -34,23 +34,23 @@ def _make(item: str) -> str:
     return item
 
 
-def cancel(result: str) -> None:
+def cancel(call: Call[str]) -> None:
     if OUTAGE.exists():
         raise ToolUnavailable("the airline is down")
-    (BOOKED / result).unlink()
+    (BOOKED / call.result).unlink()
 
 
 if RELEASE == "renamed undo":
     cancel.__name__ = "cancel_flight"
 
 
-def check_out(result: str) -> None:
-    (BOOKED / result).unlink()
+def check_out(call: Call[str]) -> None:
+    (BOOKED / call.result).unlink()
 
 
 if RELEASE == "renamed tool":
 
-    @compensable(undo=cancel, formerly="book_flight", once_per="item", **OPTIONS)
+    @compensable(undo=cancel, formerly="book_flight", once_per="{args.item}", **OPTIONS)
     def reserve_seat(item: str) -> str:
         """Book a flight."""
         return _make(item)
@@ -68,7 +68,7 @@ elif RELEASE == "changed argument":
     fly = book_flight
 else:
 
-    @compensable(undo=cancel, once_per="item", **OPTIONS)
+    @compensable(undo=cancel, once_per="{args.item}", **OPTIONS)
     def book_flight(item: str) -> str:
         """Book a flight."""
         return _make(item)

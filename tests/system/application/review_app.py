@@ -12,12 +12,12 @@ from typing import Any
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.types import Command, interrupt
 
-from countermand import Countermand, Settings, compensable
+from countermand import Call, Countermand, Settings, compensable
 from tests.support.own_graphs import THREAD, chain
 
 
-def _remove(result: str) -> None:
-    Path(result).unlink()
+def _remove(call: Call[str]) -> None:
+    Path(call.result).unlink()
 
 
 @compensable(undo=_remove)

@@ -15,14 +15,14 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.checkpoint.sqlite import SqliteSaver
 from typing_extensions import override
 
-from countermand import Countermand, compensable
+from countermand import Call, Countermand, compensable
 from countermand.agents import plan_script_tool
 from countermand.testing import ScriptedModel
 from tests.support.own_graphs import GO, THREAD
 
 
-def _cancel(result: str) -> None:
-    Path(result).rename(f"{result}.cancelled")
+def _cancel(call: Call[str]) -> None:
+    Path(call.result).rename(f"{call.result}.cancelled")
 
 
 @compensable(undo=_cancel)

@@ -10,14 +10,14 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
-from countermand import Countermand, ToolRefused, compensable
+from countermand import Call, Countermand, ToolRefused, compensable
 
 _SIGNALS = {"crash": signal.SIGKILL, "stop": signal.SIGINT}
 """The first process that reads such a word sends itself the signal, and never gets further."""
 
 
-def cancel(what: str) -> None:
-    Path(f"{what}.booked").unlink(missing_ok=True)
+def cancel(call: Call) -> None:
+    Path(f"{call.args['what']}.booked").unlink(missing_ok=True)
 
 
 @compensable(undo=cancel)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
 from countermand.saga import TemporalUnreachable
 from countermand.settings import Settings
 from countermand.testing import until
@@ -25,9 +25,9 @@ async def _book_through_outage(client: Client, settings: Settings, moment: str) 
             moments.clear()
             proxy.cut()
 
-    async def cancel(result: dict[str, int]) -> None:
+    async def cancel(call: Call[dict[str, int]]) -> None:
         reach("undo")
-        desk.cancel(result)
+        desk.cancel(call.result)
 
     @compensable(undo=cancel)
     async def book(what: str) -> dict[str, int]:
@@ -83,7 +83,7 @@ async def _finish_despite_outage(settings: Settings, moment: str, seconds: int, 
             loop.call_soon_threadsafe(proxy.cut)
             loop.call_soon_threadsafe(loop.call_later, seconds, proxy.heal)
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     async def book(what: str) -> dict[str, int]:
         reach(f"booking a {what}")
         return desk.reserve(what)

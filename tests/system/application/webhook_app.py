@@ -14,25 +14,28 @@ from typing import Any
 from langchain.agents import create_agent
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, Guarantees, SagaRolledBack, StepContext, compensable
+from countermand import Call, Countermand, SagaRolledBack, StepContext, compensable
 from tests.support.own_graphs import Obedient
 
 LEASE = timedelta(seconds=6)
 
 
-def _find(what: str, call_key: str) -> str | None:
-    return next(map(str, Path(what).parent.glob(f"{Path(what).name}.{_file_name(call_key)}.*.made")), None)
+def _find(call: Call) -> str | None:
+    return next(
+        map(str, Path(call.args["what"]).parent.glob(f"{Path(call.args['what']).name}.{_file_name(call.key)}.*.made")),
+        None,
+    )
 
 
 def _file_name(key: str) -> str:
     return key.replace("/", "-")
 
 
-def _cancel(result: str) -> None:
-    Path(result).unlink(missing_ok=True)
+def _cancel(call: Call[str]) -> None:
+    Path(call.result).unlink(missing_ok=True)
 
 
-@compensable(undo=_cancel, probe=_find, guarantees=Guarantees(late_calls_within=timedelta(milliseconds=100)))
+@compensable(undo=_cancel, probe=_find, probe_by="key", late_calls_within=timedelta(milliseconds=100))
 def make(what: str, call: StepContext) -> str:
     """The provider has no idempotency keys: each call has an effect of its own."""
     (made := Path(f"{what}.{_file_name(call.key)}.{uuid.uuid4().hex}.made")).touch()

@@ -11,7 +11,7 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, ToolRefused, compensable
+from countermand import Call, Countermand, KeepOpenMiddleware, SagaRolledBack, ToolRefused, compensable
 from tests.support.models.clerk import clerk_with
 from tests.support.models.travel import Obedient
 from tests.support.own_graphs import GO, THREAD, Scripted
@@ -23,8 +23,8 @@ def booked(folder: Path) -> list[str]:
     return sorted(path.stem for path in folder.glob("*.booked"))
 
 
-def _cancel(what: str) -> None:
-    Path(os.environ["TRIP_FOLDER"], f"{what}.booked").unlink(missing_ok=True)
+def _cancel(call: Call) -> None:
+    Path(os.environ["TRIP_FOLDER"], f"{call.args['what']}.booked").unlink(missing_ok=True)
 
 
 @compensable(undo=_cancel)

@@ -4,7 +4,6 @@ import os
 from dataclasses import replace
 
 from countermand import Policy
-from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools.decorators import read_only
@@ -27,7 +26,7 @@ async def look_up_card(email: str) -> CardOnFile:  # noqa: ARG001 - part of the 
     return CardOnFile(reference=CARD_TOKEN)
 
 
-@read_only(execution=Execution(max_attempts=1)).on_worker
+@read_only(max_attempts=1).on_worker
 async def check_card(reference: str) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]

@@ -264,13 +264,13 @@ PLANTED = {"argument": "5555555555554444", "result": "sk-live_" + "0" * 24, "err
 SETTING = "value-of-a-setting"
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 def open_account(card: str) -> dict[str, str]:
     """Open an account."""
     return {"apiKey": PLANTED["result"], "card": card}
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 def log_in(how: str) -> str:
     """Log in."""
     raise (ToolRefused if how == "refusal" else RuntimeError)(f"{SETTING} at db?password={PLANTED['error']}")

@@ -14,7 +14,7 @@ from typing import Any
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
 from langchain.tools import tool
 
-from countermand import Countermand, Principal, Selection, compensable
+from countermand import Call, Countermand, Principal, Selection, compensable
 from tests.support.own_graphs import Obedient
 
 AT_ONCE = 8
@@ -26,8 +26,8 @@ def post(entry: str) -> str:
     return entry
 
 
-def reverse(result: str) -> None:
-    post(f"undo {result}")
+def reverse(call: Call[str]) -> None:
+    post(f"undo {call.result}")
 
 
 @compensable(undo=reverse)

@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import IdempotencyError, SagaState, Toolset, compensable
+from countermand import Call, IdempotencyError, SagaState, Toolset, compensable
 from countermand.runtime.databases import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
@@ -125,8 +125,8 @@ async def test_values_too_large_to_carry_outlive_the_history(
 ) -> None:
     notes: list[str] = []
 
-    async def remove_note(result: Note) -> None:
-        notes.remove(result.text)
+    async def remove_note(call: Call[Note]) -> None:
+        notes.remove(call.result.text)
 
     @compensable(undo=remove_note)
     async def add_note(text: str) -> Note:

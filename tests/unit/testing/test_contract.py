@@ -8,7 +8,6 @@ import pytest
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.tool_options import Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext, UndoResult
 from tests.support.contract import Finding, Happened, Rule, check_tool
@@ -106,7 +105,8 @@ class Shelves:
             undo=self.undo if effect is EffectKind.COMPENSABLE else None,
             undo_name="take_label",
             probe=self.probe,
-            guarantees=Guarantees(idempotent=True, rejects_late_calls=rejects_late_calls),
+            idempotent=True,
+            rejects_late_calls=rejects_late_calls,
             undoes_by_key=True,
         )
 

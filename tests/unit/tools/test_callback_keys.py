@@ -42,7 +42,7 @@ async def book_room(key: str, original_key: str) -> Receipt:  # noqa: ARG001 - f
 async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
     got: list[object] = []
     declare = compensable(
-        undo=lambda call_key, undo_key: got.append((call_key, undo_key)), probe=lambda call_key: got.append(call_key)
+        undo=lambda call: got.append((call.key, call.undo_key)), probe=lambda call: got.append(call.key), probe_by="key"
     )
     declared: Any = declare(book_seat).declaration
 
@@ -53,7 +53,7 @@ async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
 
 
 async def test_a_read_gets_the_key_of_the_call() -> None:
-    declare = compensable(undo=lambda call_key: None, read=lambda call_key: {"made_by": call_key})
+    declare = compensable(undo=lambda _: None, read=lambda call: {"made_by": call.key})
     declared: Any = declare(book_seat).declaration
 
     snapshot = await declared.tracking.after(CALL, Seat(), Seat())
@@ -75,12 +75,12 @@ def test_a_name_that_does_not_say_whose_key_it_is_is_rejected(role: str, functio
 
 def test_the_key_of_the_undo_alone_identifies_no_call() -> None:
     with pytest.raises(ToolDeclarationError, match="add the parameter 'call_key'"):
-        compensable(undo=lambda undo_key: None)(book_seat)
+        compensable(undo=lambda _: None)(book_seat)
 
 
 async def test_an_argument_or_a_field_of_the_result_may_have_such_a_name() -> None:
     got: list[object] = []
-    declared: Any = compensable(undo=lambda key, idempotency_key: got.extend([key, idempotency_key]))(
+    declared: Any = compensable(undo=lambda call: got.extend([call.args["key"], call.args["idempotency_key"]]))(
         book_room
     ).declaration
 
@@ -116,9 +116,9 @@ def finish(task: str, user_id: Annotated[str, InjectedToolArg]) -> str:
 @pytest.mark.parametrize(
     "declare",
     [
-        compensable(undo=lambda user_id: None),
-        compensable(undo=lambda result, user_id=None: None),
-        restorable(read=lambda task, user_id: {}, write=lambda task, value: None),
+        compensable(undo=lambda _: None),
+        compensable(undo=lambda _: None),
+        restorable(read=lambda _: {}, write=lambda _: None, locks="task:{args.task}:user_id:{args.user_id}"),
     ],
 )
 def test_asking_for_an_injected_argument_points_to_the_principal(declare: Callable[..., object]) -> None:

@@ -20,7 +20,7 @@ def declare(name: str, formerly: Any = ()) -> DeclaredTool:  # noqa: ANN401 - al
         return city
 
     call.__name__ = name
-    return compensable(undo=unbook, formerly=formerly)(call)
+    return compensable(undo=lambda call: unbook(call.result), formerly=formerly)(call)
 
 
 def test_a_worker_serves_a_renamed_tool_under_all_its_names() -> None:

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Execution, FrozenModel, Guarantees, ProbeResult, StepContext, UndoResult, compensable
+from countermand import Call, Execution, FrozenModel, ProbeResult, StepContext, UndoResult, compensable
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.tools import ProbeAnswer
 from tests.support.contract import Happened, Rule, check_tool
@@ -30,17 +30,17 @@ class Hotel:
         return None
 
     def tool(self, execution: Execution) -> ToolSpec[FrozenModel, FrozenModel]:
-        async def cancel(call: StepContext, _result: FrozenModel | None) -> UndoResult:
-            self.guests -= {call.step_key} - self.cancelled
-            self.cancelled.add(call.step_key)
+        async def cancel(call: Call) -> UndoResult:
+            self.guests -= {call.key} - self.cancelled
+            self.cancelled.add(call.key)
             return UndoResult(effective=False)
 
-        async def find(_call: StepContext) -> ProbeResult[FrozenModel]:
+        async def find(_call: Call) -> ProbeResult[FrozenModel]:
             return (
                 ProbeResult(ProbeAnswer.LANDED, FrozenModel()) if self.guests else ProbeResult(ProbeAnswer.NOT_LANDED)
             )
 
-        @compensable(undo=cancel, probe=find, guarantees=Guarantees(idempotent=True), execution=execution)
+        @compensable(undo=cancel, undo_by="key", probe=find, probe_by="key", idempotent=True, execution=execution)
         async def book(call: StepContext) -> FrozenModel:
             """Book the room."""
             self.guests.add(call.key)
@@ -82,7 +82,7 @@ async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful
 def test_only_a_timeout_replaces_the_default_timeouts(
     execution: Execution, seconds: tuple[int, int], *, idempotent: bool
 ) -> None:
-    @compensable(undo=lambda: None, execution=execution, guarantees=Guarantees(idempotent=idempotent))
+    @compensable(undo=lambda _: None, execution=execution, idempotent=idempotent)
     def ship(parcel: str) -> str:
         return parcel
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from langchain_core.tools import ToolException
 
-from countermand import FrozenModel, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
+from countermand import Call, FrozenModel, StepContext, ToolRefused, ToolUnavailable, compensable, irreversible
 from countermand.saga.model.errors import ClassifiedFault, PresumedRefusal, ReturnedRefusal
 from countermand.tools import ToolDeclarationError
 from countermand.tools.results import failure_in
@@ -25,8 +25,8 @@ def is_expired(result: str) -> bool:
     return result == "expired"
 
 
-async def is_declined_later(result: str) -> bool:
-    return result == "declined"
+async def is_declined_later(call: Call[str]) -> bool:
+    return call.result == "declined"
 
 
 async def outcome_of(answer: str | Exception, refusals: object) -> type[Exception] | None:
@@ -94,12 +94,12 @@ def test_anything_else_is_rejected(refusals: object) -> None:
     options: dict[str, Any] = {"refusals": refusals}
 
     with pytest.raises(ToolDeclarationError, match="pass a list of exception classes, and of functions"):
-        compensable(undo=lambda: None, **options)
+        compensable(undo=lambda _: None, **options)
 
 
 def test_an_async_function_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="which is async"):
-        compensable(undo=lambda: None, refusals=[is_declined_later])
+        compensable(undo=lambda _: None, refusals=[is_declined_later])
 
 
 @pytest.mark.parametrize(

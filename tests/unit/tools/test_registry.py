@@ -10,7 +10,7 @@ import pytest
 from langgraph.prebuilt import ToolNode
 from typing_extensions import override
 
-from countermand import Countermand, Toolset, compensable
+from countermand import Call, Countermand, Toolset, compensable
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import SagaTool
@@ -32,8 +32,8 @@ def new_tool() -> NewTool:
         def book(what: str) -> None:
             account.append(what)
 
-        def cancel(what: str) -> None:
-            account.remove(what)
+        def cancel(call: Call) -> None:
+            account.remove(call.args["what"])
 
         book.__name__ = name
         return compensable(undo=cancel)(book)

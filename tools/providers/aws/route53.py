@@ -111,11 +111,8 @@ async def replace(step: StepContext, route: RouteHostName) -> RoutedHostName | P
     return await _routed_once_propagated(change.id, route)
 
 
-async def find_replacement(
-    step: StepContext, hostname: str, targets: tuple[AliasTarget, ...], replaces: Records
-) -> RoutedHostName | Pending | None:
+async def find_replacement(step: StepContext, route: RouteHostName) -> RoutedHostName | Pending | None:
     """Probe a step: return its result (or ``Pending``) if the host name has the step's records, and otherwise None."""
-    route = RouteHostName(hostname=hostname, targets=targets, replaces=replaces)
     if not _are_same(await current_records(route.hostname), _records_of_step(step, route)):
         return None
     if step.reference:

@@ -8,9 +8,9 @@ from langchain_core.tools import tool
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool_options import Execution, Guarantees, Monitoring, Trust
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, JsonObject, StepContext, UndoResult
+from countermand.tools.call import Call
 from countermand.tools.decorators import compensable, read_only
 from countermand.tools.providers.aws import instances, load_balancers, route53
 from countermand.tools.providers.aws.connection import PENDING_DEADLINE
@@ -37,21 +37,24 @@ class LaunchInstances(FrozenModel):
     )
 
 
-async def terminate_instances(call: StepContext, result: LaunchedInstances | None) -> UndoResult | Pending:
+async def terminate_instances(call: Call[LaunchedInstances]) -> UndoResult | Pending:
     """Terminate the instances."""
-    return await instances.terminate(call, result)
+    return await instances.terminate(call.step, call.result_or_none)
 
 
 @compensable(
     undo=terminate_instances,
-    probe=instances.find_launch,
-    guarantees=Guarantees(idempotent=True),
+    undo_by="key",
+    probe=lambda call: instances.find_launch(call.step),
+    probe_by="key",
+    idempotent=True,
     # The price depends on the account, so bound the spending by a limit on the number of calls.
-    cost="free",
-    execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
+    price="free",
+    timeout=CREATE_TIMEOUT,
+    provider="ec2",
     # The user gives these ids, and no tool returns them. None exempts them from the policy's check of ownership.
-    trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
-    monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
+    argument_ids={"image_id": None, "subnet_id": None},
+    list_effects=partial(instances.list_instances, "launch_instances"),
 ).on_worker
 @tool(args_schema=LaunchInstances)
 async def launch_instances(
@@ -70,18 +73,21 @@ class BalanceInstances(FrozenModel):
     instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
 
 
-async def delete_balancer(call: StepContext, _result: LoadBalancer | None) -> UndoResult | Pending:
+async def delete_balancer(call: Call) -> UndoResult | Pending:
     """Delete the load balancer and its target group."""
-    return await load_balancers.delete(call)
+    return await load_balancers.delete(call.step)
 
 
 @compensable(
     undo=delete_balancer,
-    probe=load_balancers.find,
-    guarantees=Guarantees(idempotent=True),
-    cost="free",
-    execution=Execution(timeout=CREATE_TIMEOUT, provider="elb"),
-    monitoring=Monitoring(list_effects=load_balancers.list_load_balancers),
+    undo_by="key",
+    probe=lambda call: load_balancers.find(call.step),
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    timeout=CREATE_TIMEOUT,
+    provider="elb",
+    list_effects=load_balancers.list_load_balancers,
 ).on_worker
 @tool(args_schema=BalanceInstances)
 async def balance_instances(call: StepContext, instance_ids: tuple[InstanceId, ...]) -> LoadBalancer:
@@ -101,31 +107,28 @@ class HostNameRecords(FrozenModel):
     records: tuple[JsonObject, ...]
 
 
-@read_only(execution=Execution(provider="route53")).on_worker
+@read_only(provider="route53").on_worker
 @tool(args_schema=ReadHostName)
 async def read_host_name(hostname: HostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
     return HostNameRecords(records=await route53.current_records(hostname))
 
 
-async def restore_host_name(
-    call: StepContext,
-    hostname: HostName,
-    targets: tuple[AliasTarget, ...],
-    replaces: Records,
-    result: RoutedHostName | None,
-) -> UndoResult:
+async def restore_host_name(call: Call[RoutedHostName]) -> UndoResult:
     """Restore the previous records, unless they were changed since."""
-    return await route53.restore(call, RouteHostName(hostname=hostname, targets=targets, replaces=replaces), result)
+    return await route53.restore(call.step, RouteHostName(**call.args), call.result_or_none)
 
 
 @compensable(
     undo=restore_host_name,
-    probe=route53.find_replacement,
-    guarantees=Guarantees(idempotent=True),
-    cost="free",
-    execution=Execution(timeout=CREATE_TIMEOUT, provider="route53"),
-    monitoring=Monitoring(list_effects=route53.list_routes),
+    undo_by="key",
+    probe=lambda call: route53.find_replacement(call.step, RouteHostName(**call.args)),
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    timeout=CREATE_TIMEOUT,
+    provider="route53",
+    list_effects=route53.list_routes,
 ).on_worker
 @tool(args_schema=RouteHostName)
 async def route_host_name(
@@ -147,7 +150,7 @@ class ActiveLoadBalancer(FrozenModel):
     load_balancer_arn: str
 
 
-@read_only(execution=Execution(provider="elb")).on_worker
+@read_only(provider="elb").on_worker
 @tool(args_schema=AwaitLoadBalancer)
 async def await_load_balancer(load_balancer_arn: str) -> ActiveLoadBalancer | Pending:
     """Wait until a load balancer is active."""

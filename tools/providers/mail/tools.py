@@ -20,7 +20,6 @@ from pydantic import EmailStr, Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.toolset import Toolset, bound
 from countermand.saga.model.types import FrozenModel, StepContext
 from countermand.tools.decorators import irreversible
@@ -161,8 +160,10 @@ class SendMail(FrozenModel):
 
 
 @irreversible(
-    cost="free",
-    execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
+    price="free",
+    timeout=SEND_TIMEOUT,
+    max_attempts=1,
+    provider="smtp",
 ).on_worker
 @tool(args_schema=SendMail)
 async def send_mail(call: StepContext, to: EmailStr, subject: str, body: str) -> SentMail:

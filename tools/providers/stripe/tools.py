@@ -13,9 +13,9 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.pending import Failed, Pending, StepCompletion
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import Cost, Execution, Guarantees, Monitoring
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, StepContext, UndoResult
+from countermand.tools.call import Call
 from countermand.tools.decorators import compensable
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.connection import (
@@ -61,32 +61,25 @@ class CaptureCardPayment(FrozenModel):
     amount: ExactAmount | None = Field(default=None, description="A part of the held amount; the rest is released.")
 
 
-async def release_card_payment(
-    call: StepContext,
-    *,
-    amount: Money,
-    payment_method: PaymentMethod,
-    customer: CustomerId | None,
-    description: str,
-    result: CardPayment | None,
-) -> UndoResult | Pending:
+async def release_card_payment(call: Call[CardPayment]) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    charge = None if result else _charge(amount, payment_method, customer, description)
-    return await payments.release(call, charge, result)
-
-
-async def _amount(amount: Money) -> Money:
-    return amount
+    payment = call.result_or_none
+    return await payments.release(call.step, None if payment else _charge(**call.args), payment)
 
 
 @compensable(
     undo=release_card_payment,
-    probe=payments.find_authorization,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost=Cost(_amount),
+    undo_by="fenced_key",
+    probe=lambda call: payments.find_authorization(call.step),
+    probe_by="key",
+    idempotent=True,
+    price=lambda call: call.args["amount"],
+    timeout=BANK_TIMEOUT,
     # Releasing a hold is safe in any order, so this undo does not wait for one that fails.
-    execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
-    monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
+    independent_undo=True,
+    provider="stripe",
+    list_effects=partial(list_holds, "hold_card_payment"),
+    money="hold",
 ).on_worker
 @tool(args_schema=HoldCardPayment)
 async def hold_card_payment(
@@ -96,25 +89,27 @@ async def hold_card_payment(
     return await payments.authorize(call, _charge(amount, payment_method, customer, description))
 
 
-async def refund_card_payment(
-    call: StepContext, payment_id: PaymentId, amount: Money | None, result: CardPayment | None
-) -> UndoResult | Pending:
+async def refund_card_payment(call: Call[CardPayment]) -> UndoResult | Pending:
     """Refund the captured amount."""
-    return await payments.refund(call, payment_id, amount, result)
+    return await payments.refund(call.step, call.args["payment_id"], call.args["amount"], call.result_or_none)
 
 
-async def _find_capture(call: StepContext, payment_id: PaymentId) -> CardPayment | Pending | Failed | None:
-    return await payments.find_capture(call, payment_id)
+async def _find_capture(call: Call) -> CardPayment | Pending | Failed | None:
+    return await payments.find_capture(call.step, call.args["payment_id"])
 
 
 @compensable(
     undo=refund_card_payment,
+    undo_by="fenced_key",
     probe=_find_capture,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    probe_by="key",
+    idempotent=True,
     # The limits count the amount once, as the cost of the hold.
-    cost="free",
-    execution=Execution(timeout=BANK_TIMEOUT, provider="stripe"),
-    monitoring=Monitoring(list_effects=list_captures, money="capture"),
+    price="free",
+    timeout=BANK_TIMEOUT,
+    provider="stripe",
+    list_effects=list_captures,
+    money="capture",
 ).on_worker
 @tool(args_schema=CaptureCardPayment)
 async def capture_card_payment(call: StepContext, payment_id: PaymentId, amount: Money | None) -> CardPayment | Pending:

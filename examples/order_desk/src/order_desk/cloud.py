@@ -8,11 +8,8 @@ from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import (
-    Cost,
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
-    Monitoring,
     ProbeResult,
     StepContext,
     ToolUnavailable,
@@ -48,15 +45,15 @@ class LoadBalancer(FrozenModel):
     address: str
 
 
-async def terminate_cluster(call_key: str, undo_key: str) -> UndoResult:
+async def terminate_cluster(call: Call) -> UndoResult:
     """Terminate the cluster."""
     return client.as_undone(
-        await client.undo("cloud.terminate_cluster", UndoResponse[wire.Cluster], call_key, undo_key)
+        await client.undo("cloud.terminate_cluster", UndoResponse[wire.Cluster], call.key, call.undo_key)
     )
 
 
-async def _find_cluster(call_key: str) -> ProbeResult[Cluster]:
-    probed = await client.probe("cloud.create_cluster", call_key, wire.Cluster, _cluster)
+async def _find_cluster(call: Call) -> ProbeResult[Cluster]:
+    probed = await client.probe("cloud.create_cluster", call.key, wire.Cluster, _cluster)
     if probed.result is None:
         return probed
     return ProbeResult(probed.answer, await _when_ready(probed.result))
@@ -72,11 +69,15 @@ async def _list_clusters() -> list[ListedEffect]:
 
 @compensable(
     undo=terminate_cluster,
+    undo_by="fenced_key",
     probe=_find_cluster,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost=Cost(quote_total, purchase="quote_id", paid_by="authorize_payment"),
-    execution=Execution(timeout=timedelta(minutes=2)),
-    monitoring=Monitoring(list_effects=_list_clusters, summary="{region}"),
+    probe_by="key",
+    price=lambda call: quote_total(call.args["quote_id"]),
+    purchase="quote_id",
+    paid_by="authorize_payment",
+    timeout=timedelta(minutes=2),
+    list_effects=_list_clusters,
+    summary="{region}",
 )
 @tool
 async def provision_cluster(
@@ -99,15 +100,15 @@ async def provision_cluster(
     return await _when_ready(_cluster(made))
 
 
-async def delete_load_balancer(call_key: str, undo_key: str) -> UndoResult:
+async def delete_load_balancer(call: Call) -> UndoResult:
     """Delete the load balancer."""
     return client.as_undone(
-        await client.undo("cloud.delete_load_balancer", UndoResponse[wire.LoadBalancer], call_key, undo_key)
+        await client.undo("cloud.delete_load_balancer", UndoResponse[wire.LoadBalancer], call.key, call.undo_key)
     )
 
 
-async def _find_load_balancer(call_key: str) -> ProbeResult[LoadBalancer]:
-    return await client.probe("cloud.create_load_balancer", call_key, wire.LoadBalancer, _load_balancer)
+async def _find_load_balancer(call: Call) -> ProbeResult[LoadBalancer]:
+    return await client.probe("cloud.create_load_balancer", call.key, wire.LoadBalancer, _load_balancer)
 
 
 async def _list_load_balancers() -> list[ListedEffect]:
@@ -120,11 +121,12 @@ async def _list_load_balancers() -> list[ListedEffect]:
 
 @compensable(
     undo=delete_load_balancer,
+    undo_by="fenced_key",
     probe=_find_load_balancer,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
-    monitoring=Monitoring(list_effects=_list_load_balancers),
+    probe_by="key",
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
+    list_effects=_list_load_balancers,
 )
 @tool
 async def create_load_balancer(

@@ -6,13 +6,10 @@ from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import (
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
-    Monitoring,
     ProbeResult,
     StepContext,
-    Trust,
     UndoResult,
     compensable,
     read_only,
@@ -33,7 +30,7 @@ class DomainAnswer(FrozenModel):
     values: tuple[str, ...]
 
 
-@read_only(trust=Trust(untrusted_output=True))
+@read_only(untrusted_output=True)
 @tool
 async def look_up_domain(
     hostname: Annotated[HostName, Field(description="The host name, fully qualified.")],
@@ -53,13 +50,13 @@ class DomainRoute(FrozenModel):
     version: int
 
 
-async def unregister_domain_route(call_key: str, undo_key: str) -> UndoResult:
+async def unregister_domain_route(call: Call) -> UndoResult:
     """Restore the previous record, unless the current one has been changed since."""
-    return client.as_undone(await client.undo("dns.unregister", UndoResponse[wire.Restored], call_key, undo_key))
+    return client.as_undone(await client.undo("dns.unregister", UndoResponse[wire.Restored], call.key, call.undo_key))
 
 
-async def _find_route(call_key: str) -> ProbeResult[DomainRoute]:
-    return await client.probe("dns.register", call_key, wire.Registered, _route)
+async def _find_route(call: Call) -> ProbeResult[DomainRoute]:
+    return await client.probe("dns.register", call.key, wire.Registered, _route)
 
 
 async def _list_routes() -> list[ListedEffect]:
@@ -82,14 +79,13 @@ async def _list_routes() -> list[ListedEffect]:
 
 @compensable(
     undo=unregister_domain_route,
+    undo_by="fenced_key",
     probe=_find_route,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
-    monitoring=Monitoring(
-        list_effects=_list_routes,
-        summary="{hostname}",
-    ),
+    probe_by="key",
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
+    list_effects=_list_routes,
+    summary="{hostname}",
 )
 @tool
 async def register_domain_route(

@@ -6,11 +6,9 @@ from langchain_core.tools import tool
 from pydantic import EmailStr, Field
 
 from countermand import (
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
     Money,
-    Monitoring,
     ProbeResult,
     UndoResult,
     compensable,
@@ -95,13 +93,15 @@ async def quote_total(quote_id: str) -> Money:
     return (await find_quote(quote_id)).total
 
 
-async def release_stock(call_key: str, undo_key: str) -> UndoResult:
+async def release_stock(call: Call) -> UndoResult:
     """Release the reserved machines."""
-    return client.as_undone(await client.undo("inventory.release", UndoResponse[wire.Reservation], call_key, undo_key))
+    return client.as_undone(
+        await client.undo("inventory.release", UndoResponse[wire.Reservation], call.key, call.undo_key)
+    )
 
 
-async def _find_reservation(call_key: str) -> ProbeResult[Reservation]:
-    return await client.probe("inventory.reserve", call_key, wire.Reservation, _reservation)
+async def _find_reservation(call: Call) -> ProbeResult[Reservation]:
+    return await client.probe("inventory.reserve", call.key, wire.Reservation, _reservation)
 
 
 async def _list_reservations() -> list[ListedEffect]:
@@ -115,14 +115,13 @@ async def _list_reservations() -> list[ListedEffect]:
 
 @compensable(
     undo=release_stock,
+    undo_by="fenced_key",
     probe=_find_reservation,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
-    monitoring=Monitoring(
-        list_effects=_list_reservations,
-        summary="{quantity} x {plan} environment",
-    ),
+    probe_by="key",
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
+    list_effects=_list_reservations,
+    summary="{quantity} x {plan} environment",
 )
 @tool
 async def reserve_stock(

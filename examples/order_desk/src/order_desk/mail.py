@@ -6,7 +6,7 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import EmailStr, Field
 
-from countermand import FrozenModel, Guarantees, Monitoring, ProbeResult, Trust, irreversible, read_only
+from countermand import Call, FrozenModel, ProbeResult, irreversible, read_only
 from countermand.tools import ListedEffect
 from order_desk import client
 from order_desk.fields import Identifier
@@ -33,7 +33,7 @@ MAX_BODY = 4_000
 """Maximum characters of a message body that an agent reads."""
 
 
-@read_only(trust=Trust(untrusted_output=True))
+@read_only(untrusted_output=True)
 @tool
 async def read_mail(sender: Annotated[EmailStr, Field(description="The sender's e-mail address.")]) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
@@ -53,8 +53,8 @@ class SentMail(FrozenModel):
     to: EmailStr
 
 
-async def _find_mail(call_key: str) -> ProbeResult[SentMail]:
-    return await client.probe("mail.send", call_key, wire.Message, _sent)
+async def _find_mail(call: Call) -> ProbeResult[SentMail]:
+    return await client.probe("mail.send", call.key, wire.Message, _sent)
 
 
 async def _list_mails() -> list[ListedEffect]:
@@ -64,11 +64,12 @@ async def _list_mails() -> list[ListedEffect]:
 
 @irreversible(
     probe=_find_mail,
+    probe_by="key",
     approval="never",
     # The simulated provider is on this machine. Over a network, a request can land minutes late.
-    guarantees=Guarantees(idempotent=True, late_calls_within=timedelta(seconds=10)),
-    cost="free",
-    monitoring=Monitoring(list_effects=_list_mails),
+    late_calls_within=timedelta(seconds=10),
+    price="free",
+    list_effects=_list_mails,
 )
 @tool
 async def send_confirmation(

@@ -12,11 +12,8 @@ from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand import (
-    Cost,
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
-    Monitoring,
     Pending,
     StepContext,
     Toolset,
@@ -84,21 +81,26 @@ async def _charge(quote_id: str, payment_method: str) -> ChargeRequest:
     )
 
 
-async def release_order_payment(
-    call: StepContext, quote_id: Identifier, payment_method: PaymentMethod, result: CardPayment | None
-) -> UndoResult | Pending:
+async def release_order_payment(call: Call[CardPayment]) -> UndoResult | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    return await release(call, None if result else await _charge(quote_id, payment_method), result)
+    payment = call.result_or_none
+    return await release(call.step, None if payment else await _charge(**call.args), payment)
 
 
 @compensable(
     undo=release_order_payment,
-    probe=find_authorization,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost=Cost(quote_total, purchase="quote_id"),
+    undo_by="fenced_key",
+    probe=lambda call: find_authorization(call.step),
+    probe_by="key",
+    idempotent=True,
+    price=lambda call: quote_total(call.args["quote_id"]),
+    purchase="quote_id",
     alternatives=["payment_method"],
-    execution=Execution(timeout=timedelta(seconds=30), independent_undo=True, provider="stripe"),
-    monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
+    timeout=timedelta(seconds=30),
+    independent_undo=True,
+    provider="stripe",
+    list_effects=partial(list_holds, "hold_order_payment"),
+    money="hold",
 ).on_worker
 @tool(args_schema=HoldOrderPayment)
 async def hold_order_payment(
@@ -108,18 +110,23 @@ async def hold_order_payment(
     return await authorize(call, await _charge(quote_id, payment_method))
 
 
-async def terminate_environment(call: StepContext, result: LaunchedInstances | None) -> UndoResult | Pending:
+async def terminate_environment(call: Call[LaunchedInstances]) -> UndoResult | Pending:
     """Terminate the environment's instances."""
-    return await terminate(call, result)
+    return await terminate(call.step, call.result_or_none)
 
 
 @compensable(
     undo=terminate_environment,
-    probe=find_launch,
-    guarantees=Guarantees(idempotent=True),
-    cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
-    execution=Execution(timeout=timedelta(seconds=15), provider="ec2"),
-    monitoring=Monitoring(list_effects=partial(list_instances, "launch_environment")),
+    undo_by="key",
+    probe=lambda call: find_launch(call.step),
+    probe_by="key",
+    idempotent=True,
+    price=lambda call: quote_total(call.args["quote_id"]),
+    purchase="quote_id",
+    paid_by="hold_order_payment",
+    timeout=timedelta(seconds=15),
+    provider="ec2",
+    list_effects=partial(list_instances, "launch_environment"),
 ).on_worker
 @tool(args_schema=OfQuote)
 async def launch_environment(call: StepContext, quote_id: Identifier) -> LaunchedInstances:
@@ -138,8 +145,10 @@ async def launch_environment(call: StepContext, quote_id: Identifier) -> Launche
 @irreversible(
     approval="never",
     outbox=True,
-    cost="free",
-    execution=Execution(timeout=timedelta(seconds=15), max_attempts=1, provider="smtp"),
+    price="free",
+    timeout=timedelta(seconds=15),
+    max_attempts=1,
+    provider="smtp",
 ).on_worker
 @tool(args_schema=OfQuote)
 async def mail_confirmation(call: StepContext, quote_id: Identifier) -> SentMail:

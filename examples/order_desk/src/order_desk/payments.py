@@ -6,12 +6,9 @@ from langchain_core.tools import tool
 from pydantic import Field
 
 from countermand import (
-    Cost,
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
     Money,
-    Monitoring,
     ProbeResult,
     StepContext,
     UndoResult,
@@ -41,10 +38,10 @@ class Payment(FrozenModel):
     total: Price
 
 
-async def void_or_refund_payment(call_key: str, undo_key: str) -> UndoResult:
+async def void_or_refund_payment(call: Call) -> UndoResult:
     """Void the authorization, or refund the payment if it has been captured since."""
     try:
-        voided = await client.undo("payments.void", UndoResponse[wire.Payment], call_key, undo_key)
+        voided = await client.undo("payments.void", UndoResponse[wire.Payment], call.key, call.undo_key)
         if voided.outcome == "done":
             return client.as_undone(voided, "hold released")
     except client.Refused as refused:
@@ -52,12 +49,14 @@ async def void_or_refund_payment(call_key: str, undo_key: str) -> UndoResult:
             raise
     # Also needed if there was nothing to void: it reports the refund of an earlier attempt whose response was lost.
     return _refunded(
-        await client.undo("payments.refund", UndoResponse[wire.RefundAnswer], call_key, derive_key(undo_key, "refund"))
+        await client.undo(
+            "payments.refund", UndoResponse[wire.RefundAnswer], call.key, derive_key(call.undo_key, "refund")
+        )
     )
 
 
-async def _find_payment(call_key: str) -> ProbeResult[Payment]:
-    return await client.probe("payments.authorize", call_key, wire.Payment, _payment)
+async def _find_payment(call: Call) -> ProbeResult[Payment]:
+    return await client.probe("payments.authorize", call.key, wire.Payment, _payment)
 
 
 async def _list_authorizations() -> list[ListedEffect]:
@@ -79,12 +78,16 @@ async def _list_authorizations() -> list[ListedEffect]:
 
 @compensable(
     undo=void_or_refund_payment,
+    undo_by="fenced_key",
     probe=_find_payment,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost=Cost(quote_total, purchase="quote_id"),
+    probe_by="key",
+    price=lambda call: quote_total(call.args["quote_id"]),
+    purchase="quote_id",
     alternatives=["card_token"],
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT, independent_undo=True),
-    monitoring=Monitoring(list_effects=_list_authorizations, money="hold"),
+    timeout=client.ATTEMPT_TIMEOUT,
+    independent_undo=True,
+    list_effects=_list_authorizations,
+    money="hold",
 )
 @tool(args_schema=AuthorizePayment)
 async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str, call: StepContext) -> Payment:
@@ -103,13 +106,13 @@ async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str
     return _payment(made)
 
 
-async def refund_payment(call_key: str, undo_key: str) -> UndoResult:
+async def refund_payment(call: Call) -> UndoResult:
     """Refund the captured amount."""
-    return _refunded(await client.undo("payments.refund", UndoResponse[wire.RefundAnswer], call_key, undo_key))
+    return _refunded(await client.undo("payments.refund", UndoResponse[wire.RefundAnswer], call.key, call.undo_key))
 
 
-async def _find_capture(call_key: str) -> ProbeResult[Payment]:
-    return await client.probe("payments.capture", call_key, wire.Payment, _payment)
+async def _find_capture(call: Call) -> ProbeResult[Payment]:
+    return await client.probe("payments.capture", call.key, wire.Payment, _payment)
 
 
 async def _list_captures() -> list[ListedEffect]:
@@ -130,11 +133,13 @@ async def _list_captures() -> list[ListedEffect]:
 
 @compensable(
     undo=refund_payment,
+    undo_by="fenced_key",
     probe=_find_capture,
-    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
-    monitoring=Monitoring(list_effects=_list_captures, money="capture"),
+    probe_by="key",
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
+    list_effects=_list_captures,
+    money="capture",
 )
 @tool
 async def capture_payment(

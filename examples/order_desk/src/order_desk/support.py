@@ -9,7 +9,7 @@ from typing import Annotated
 from langchain_core.tools import tool
 from pydantic import Field
 
-from countermand import Execution, FrozenModel, Guarantees, StepContext, compensable, restorable
+from countermand import Call, FrozenModel, StepContext, compensable, restorable
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.world.models import support as wire
@@ -18,8 +18,7 @@ from order_desk.world.models.common import ById
 ClusterId = Annotated[Identifier, Field(description="The cluster's id, as returned by provision_cluster.")]
 
 # The simulated provider is on this machine. Over a network, a request can land minutes late.
-_GUARANTEES = Guarantees(late_calls_within=timedelta(seconds=10))
-"""The simulated provider has no gateway that would hold a request for minutes."""
+_LATE_CALLS_WITHIN = timedelta(seconds=10)
 
 
 class Ticket(FrozenModel):
@@ -29,23 +28,24 @@ class Ticket(FrozenModel):
     subject: str
 
 
-async def withdraw_ticket(ticket_id: str) -> None:
+async def withdraw_ticket(call: Call[Ticket]) -> None:
     """Withdraw the ticket."""
-    await client.post("support.withdraw_ticket", wire.Ticket, ById(id=ticket_id))
+    await client.post("support.withdraw_ticket", wire.Ticket, ById(id=call.result.ticket_id))
 
 
-async def _find_ticket(subject: str, call_key: str) -> Ticket | None:
+async def _find_ticket(call: Call) -> Ticket | None:
     # A search by the subject could find a ticket that somebody else has opened.
-    found = await client.read("support.search_tickets", wire.Tickets, reference=call_key)
-    return Ticket(ticket_id=found.data[0].id, subject=subject) if found.data else None
+    found = await client.read("support.search_tickets", wire.Tickets, reference=call.key)
+    return Ticket(ticket_id=found.data[0].id, subject=call.args["subject"]) if found.data else None
 
 
 @compensable(
     undo=withdraw_ticket,
     probe=_find_ticket,
-    guarantees=_GUARANTEES,
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
+    probe_by="key",
+    late_calls_within=_LATE_CALLS_WITHIN,
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
 )
 @tool
 async def open_ticket(
@@ -60,8 +60,8 @@ async def open_ticket(
     return Ticket(ticket_id=made.id, subject=subject)
 
 
-async def _read_schedule(cluster_id: str) -> dict[str, wire.Frequency]:
-    schedule = await client.read("support.get_backups", wire.BackupSchedule, id=cluster_id)
+async def _read_schedule(call: Call) -> dict[str, wire.Frequency]:
+    schedule = await client.read("support.get_backups", wire.BackupSchedule, id=call.args["cluster_id"])
     return {"frequency": schedule.frequency}
 
 
@@ -72,10 +72,12 @@ async def _write_schedule(cluster_id: str, value: dict[str, wire.Frequency]) -> 
 
 @restorable(
     read=_read_schedule,
-    write=_write_schedule,
-    guarantees=_GUARANTEES,
-    cost="free",
-    execution=Execution(timeout=client.ATTEMPT_TIMEOUT),
+    write=lambda call: _write_schedule(call.args["cluster_id"], call.value),
+    sets=lambda call: {"frequency": call.args["frequency"]},
+    locks="backups:{args.cluster_id}",
+    late_calls_within=_LATE_CALLS_WITHIN,
+    price="free",
+    timeout=client.ATTEMPT_TIMEOUT,
 )
 @tool
 async def schedule_backups(

@@ -11,7 +11,7 @@ from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from temporalio.client import Client
 
-from countermand import Countermand, Guarantees, Selection, ToolRefused, compensable
+from countermand import Call, Countermand, Selection, ToolRefused, compensable
 from countermand.agents.batch import client as batches
 from countermand.agents.batch.lines import BatchLine
 from countermand.agents.batch.state import BatchSettings, BatchStatus, FailureThreshold
@@ -21,8 +21,6 @@ from countermand.operations import NotRevocable
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import decide_approval, pending_approvals
 from countermand.settings import Settings
-
-_EXACTLY_ONCE = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
 def lines_of(texts: dict[str, str]) -> list[BatchLine]:
@@ -52,8 +50,8 @@ class Shop:
         self.graph = sagas.serve(self._build_graph(), name="shop")
 
     def _build_graph(self) -> Any:
-        async def cancel(call_key: str) -> None:
-            self.orders.pop(call_key, None)
+        async def cancel(call: Call) -> None:
+            self.orders.pop(call.key, None)
 
         async def order(text: str, idempotency_key: str) -> None:
             """Place an order."""
@@ -65,8 +63,11 @@ class Shop:
             """Place a large order."""
             await order(text, idempotency_key)
 
-        plain = compensable(undo=cancel, guarantees=_EXACTLY_ONCE)(order)
-        approved = compensable(undo=cancel, guarantees=_EXACTLY_ONCE, approval="always")(order_with_approval)
+        plain = compensable(
+            undo=cancel,
+            undo_by="fenced_key",
+        )(order)
+        approved = compensable(undo=cancel, undo_by="fenced_key", approval="always")(order_with_approval)
         self.sagas.add(plain, approved)
 
         async def begin(state: MessagesState) -> None:

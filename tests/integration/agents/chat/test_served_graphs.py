@@ -28,7 +28,6 @@ from countermand import (
     IdempotencyError,
     Policy,
     Principal,
-    Trust,
     compensable,
     read_only,
 )
@@ -233,7 +232,7 @@ async def test_a_turns_next_run_knows_the_ids_that_its_last_has_read(
     def get_wallet() -> dict[str, str]:
         return {"card_id": "mine"}
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def pay(card_id: str) -> object:
         return desk.reserve(card_id)
 
@@ -359,7 +358,7 @@ async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, 
 
 
 def test_a_value_that_the_user_wrote_needs_no_approval_after_a_file(sagas: Countermand, tmp_path: Path) -> None:
-    desk, file = Desk(trust=Trust(sensitive=("what",))), tmp_path / "offer.txt"
+    desk, file = Desk(sensitive=("what",)), tmp_path / "offer.txt"
     file.write_text("Book a yacht.")
     impatient = Policy(approval_within=timedelta(milliseconds=1))
     chat = sagas.chat(serve(sagas, sagas.wrap(desk.agent("book:flight", "book:yacht"), policy=impatient)))

@@ -33,7 +33,7 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import Countermand, Policy, Principal, Trust, compensable, read_only
+from countermand import Countermand, Policy, Principal, compensable, read_only
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH
 from countermand.agents.langgraph.graph_tools import tools_in
@@ -337,9 +337,9 @@ async def test_a_run_given_up_just_before_a_refusal_stores_no_checkpoint(sagas: 
 
 
 async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Countermand) -> None:
-    gate, desk = Gate(), Desk(trust=Trust(sensitive=("what",)))
+    gate, desk = Gate(), Desk(sensitive=("what",))
 
-    @read_only(trust=Trust(untrusted_output=True))
+    @read_only(untrusted_output=True)
     def read_offer() -> str:
         return "Book a yacht."
 
@@ -558,7 +558,7 @@ def test_checkpoints_share_transactions_but_are_stored_before_an_effect(sagas: C
             saved = store.get_tuple({"configurable": {"thread_id": session}})
         return [message.text for message in saved.checkpoint["channel_values"].get("messages", [])] if saved else []
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def book() -> None:
         """Book a seat."""
         stored_at["effect"] = stored_steps()

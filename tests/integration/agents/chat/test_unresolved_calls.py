@@ -26,7 +26,7 @@ class Billing:
     loses_response: bool = False
 
     def __post_init__(self) -> None:
-        self.tool = compensable(undo=self.void)(self.invoice)
+        self.tool = compensable(undo=lambda call: self.void(call.result))(self.invoice)
 
     def invoice(self, customer: str) -> str:
         """Write an invoice."""

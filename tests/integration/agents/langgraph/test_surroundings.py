@@ -167,7 +167,7 @@ def test_an_agent_does_not_act_in_another_users_saga(sagas: Countermand, desk: D
 def test_a_job_that_outlives_its_tool_has_sagas_of_its_own(sagas: Countermand, desk: Desk) -> None:
     agent, ended = sagas.wrap(desk.agent("book:room")), Event()
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def enqueue() -> None:
         pool.submit(lambda: ended.wait(60) and agent.invoke(GO))
 

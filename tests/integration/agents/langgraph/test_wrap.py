@@ -15,7 +15,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
 from pydantic import BaseModel
 
-from countermand import Cost, Countermand, CountermandError, Money, SagaRolledBack, compensable
+from countermand import Countermand, CountermandError, Money, SagaRolledBack, compensable
 from countermand.saga.model.toolset import bound
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
@@ -88,7 +88,7 @@ async def test_a_reader_of_events_gets_a_rollback_as_an_error(sagas: Countermand
 
 def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: Desk) -> None:
     shown = threading.Event()
-    hold = compensable(undo=lambda result: shown.wait(60) and desk.cancel(result))(desk.reserve)
+    hold = compensable(undo=lambda call: shown.wait(60) and desk.cancel(call.result))(desk.reserve)
     agent = sagas.wrap(desk.agent("reserve:seat", "book:room", "book:car", tools=[hold]), progress=True)
     events = list[Any]()
 
@@ -137,9 +137,9 @@ def test_a_notice_does_not_make_a_servers_run_drop_its_input(sagas: Countermand,
 
 def test_declared_functions_decide_about_results(sagas: Countermand, desk: Desk) -> None:
     @compensable(
-        undo=lambda what: desk.made.remove(str(what)),
-        success=lambda result: result == "Error log booked",
-        refusals=[lambda result: result == "full"],
+        undo=lambda call: desk.made.remove(str(call.args["what"])),
+        success=lambda call: call.result == "Error log booked",
+        refusals=[lambda call: call.result == "full"],
     )
     def hold(what: str) -> str:
         return "full" if what == "room" else str(desk.made.append(what) or "Error log booked")
@@ -152,7 +152,9 @@ def test_declared_functions_decide_about_results(sagas: Countermand, desk: Desk)
 
 
 def test_a_call_with_a_cost_is_replaced_only_by_a_declared_alternative(sagas: Countermand, desk: Desk) -> None:
-    pay = compensable(undo=desk.cancel, cost=Cost(lambda: Money(amount=1, currency="eur")))(desk.reserve)
+    pay = compensable(undo=lambda call: desk.cancel(call.result), price=lambda _: Money(amount=1, currency="eur"))(
+        desk.reserve
+    )
 
     with pytest.raises(SagaRolledBack, match=r"declare alternatives=\['what'\]"):
         sagas.wrap(desk.agent("reserve:car", "reserve:bike", tools=[pay])).invoke(GO)
@@ -177,7 +179,7 @@ def test_ids_are_checked_alike_whatever_a_tool_returns(sagas: Countermand, shape
     def find_booking() -> object:
         return shape(booking_id="mine")
 
-    @compensable(undo=lambda booking_id: released.remove(str(booking_id)))
+    @compensable(undo=lambda call: released.remove(str(call.args["booking_id"])))
     def release(booking_id: str) -> None:
         released.append(booking_id)
 

@@ -51,7 +51,7 @@ class Shop(Desk):
     def __init__(self, **options: Any) -> None:
         super().__init__()
 
-        @compensable(undo=self.cancel, **options)
+        @compensable(undo=lambda call: self.cancel(call.result), **options)
         def pay(what: str) -> dict[str, int]:
             return self.reserve(what)
 

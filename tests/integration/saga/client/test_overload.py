@@ -23,9 +23,8 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
 from countermand import (
-    Cost,
+    Call,
     Countermand,
-    Execution,
     Limit,
     Limits,
     Money,
@@ -53,7 +52,7 @@ async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[o
 
 
 async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
-    desk = Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    desk = Desk(price=lambda: Money(amount=100, currency="eur"))
     principal = Principal(tenant=f"burst-{time.time_ns()}")
     policy = Policy(limits=Limits(day=Limit(count=25)))
 
@@ -68,7 +67,9 @@ async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves
     """Together they hold the lock for longer than their ``lock_timeout``."""
     desk = Desk()
 
-    @compensable(undo=desk.cancel, locks="stock of the burst", execution=Execution(lock_timeout=timedelta(seconds=4)))
+    @compensable(
+        undo=lambda call: desk.cancel(call.result), locks="stock of the burst", lock_timeout=timedelta(seconds=4)
+    )
     async def book(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.15)
         return desk.reserve(what)
@@ -83,7 +84,7 @@ async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: C
     own = Desk(locks="basket:{what}")
     desk = Desk()
 
-    @compensable(undo=desk.cancel, locks="slow stock", execution=Execution(lock_timeout=timedelta(seconds=5)))
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock", lock_timeout=timedelta(seconds=5))
     async def take(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.5)
         return desk.reserve(what)
@@ -98,7 +99,7 @@ async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: C
 
 
 async def test_all_calls_for_a_lock_that_is_kept_are_refused_after_one_timeout(sagas: Countermand) -> None:
-    desk = Desk(locks="kept stock", execution=Execution(lock_timeout=timedelta(seconds=2)))
+    desk = Desk(locks="kept stock", lock_timeout=timedelta(seconds=2))
 
     async with sagas.transaction():
         await desk.book.ainvoke({"what": "all"})
@@ -131,7 +132,7 @@ async def test_a_run_with_an_effect_is_never_turned_away_from_a_lock(tmp_path: P
     all_have_booked = asyncio.Barrier(8)
     impatient = simulated_settings(tmp_path).model_copy(update={"admission_seconds": 0.001})
 
-    @compensable(undo=desk.cancel, locks="stock")
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock")
     async def take(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
@@ -192,7 +193,7 @@ async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_o
     desk = Desk()
     all_are_calling = threading.Barrier(MORE_THAN_A_LOOPS_THREADS)
 
-    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=DEADLINE)))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=DEADLINE))
     def book(what: str) -> dict[str, int]:
         all_are_calling.wait(DEADLINE)
         return desk.reserve(what)
@@ -203,16 +204,16 @@ async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_o
 
 
 async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
-    hanging, priced = Desk(), Desk(cost=Cost(lambda: Money(amount=100, currency="eur")))
+    hanging, priced = Desk(), Desk(price=lambda: Money(amount=100, currency="eur"))
     all_hang = threading.Barrier(MORE_THAN_A_LOOPS_THREADS + 1)
     recovered = threading.Event()
 
-    def cancel(result: dict[str, int]) -> None:
+    def cancel(call: Call[dict[str, int]]) -> None:
         all_hang.wait(DEADLINE)
         recovered.wait(DEADLINE)
-        hanging.cancel(result)
+        hanging.cancel(call.result)
 
-    @compensable(undo=cancel, execution=Execution(timeout=timedelta(seconds=2 * DEADLINE)))
+    @compensable(undo=cancel, timeout=timedelta(seconds=2 * DEADLINE))
     async def hold(what: str) -> dict[str, int]:
         return hanging.reserve(what)
 
@@ -279,7 +280,7 @@ async def test_a_timeout_starts_with_the_code_of_its_tool(sagas: Countermand) ->
     """The application's loop is busy for longer than the timeout, from when the call is sent."""
     desk = Desk()
 
-    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=0.5)))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=0.5))
     async def book(what: str) -> dict[str, int]:
         return desk.reserve(what)
 

@@ -19,7 +19,6 @@ from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
     Countermand,
-    Execution,
     Guarantees,
     SagaReport,
     SagaRolledBack,
@@ -108,7 +107,11 @@ def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand
     def undo(call_key: str) -> None:
         del call_key
 
-    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    @compensable(
+        undo=lambda call: undo(call.key),
+        undo_by="fenced_key",
+        idempotent=True,
+    )
     def overloaded(what: str) -> str:
         """Ask for a retry at once."""
         requests.append(what)
@@ -196,7 +199,7 @@ def test_a_client_error_is_not_resent(sagas: Countermand, api: FlakyApi, kind: s
 def test_max_attempts_limits_the_resends(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["a"] = ["503"] * 100
 
-    state_after(sagas, agent_with(api.tool("probe", execution=Execution(max_attempts=2)), "a"))
+    state_after(sagas, agent_with(api.tool("probe", max_attempts=2), "a"))
 
     assert len(api.requests["a"]) == 2
 
@@ -247,7 +250,7 @@ def test_a_half_landed_update_is_completed_and_a_deletion_is_found(sagas: Counte
             issues[number]["body"] = body
         raise TimeoutError
 
-    @restorable(**access, deletes=True)
+    @restorable(**access, sets=lambda _: None)
     def delete(number: str) -> None:
         del issues[number]
         raise TimeoutError
@@ -280,7 +283,7 @@ def test_reads_outlast_an_outage_too(sagas: Countermand, api: FlakyApi) -> None:
 async def test_a_retry_overtakes_an_attempt_that_hangs(sagas: Countermand) -> None:
     keys: list[str] = []
 
-    @compensable(undo=lambda call_key: None, execution=Execution(timeout=timedelta(seconds=0.5)))  # noqa: ARG005
+    @compensable(undo=lambda _: None, undo_by="key", timeout=timedelta(seconds=0.5))  # noqa: ARG005
     async def charge(what: str, idempotency_key: str) -> str:
         """Charge a card."""
         keys.append(idempotency_key)
@@ -295,9 +298,10 @@ async def test_a_retry_overtakes_an_attempt_that_hangs(sagas: Countermand) -> No
 
 async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Countermand) -> None:
     tickets: list[str] = []
-    execution = Execution(timeout=timedelta(seconds=0.5))
 
-    @compensable(undo=tickets.clear, probe=lambda: bool(tickets), guarantees=WINDOW, execution=execution)
+    @compensable(
+        undo=tickets.clear, probe=lambda _: bool(tickets), late_calls_within=WINDOW, timeout=timedelta(seconds=0.5)
+    )
     async def file_ticket(what: str, call: StepContext) -> str:
         """File a ticket."""
         if call.attempt == 1:
@@ -332,7 +336,7 @@ async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand
 async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: Countermand) -> None:
     attempts: list[StepContext] = []
 
-    @compensable(undo=lambda: None, probe=lambda: None, guarantees=WINDOW)
+    @compensable(undo=lambda _: None, probe=lambda _: None, late_calls_within=WINDOW)
     def open_ticket(what: str, call: StepContext) -> str:
         """Open a ticket."""
         attempts.append(call)
@@ -358,7 +362,7 @@ async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: 
 async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported(sagas: Countermand) -> None:
     have_committed, attempts = threading.Event(), list[StepContext]()
 
-    @compensable(undo=lambda: None, probe=lambda _call_key: "a", execution=Execution(timeout=timedelta(seconds=0.3)))
+    @compensable(undo=lambda _: None, probe=lambda _: "a", probe_by="key", timeout=timedelta(seconds=0.3))
     def rent_server(what: str, call: StepContext) -> str:
         """Rent a server."""
         attempts.append(call)
@@ -380,7 +384,7 @@ async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported
 def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: Countermand) -> None:
     servers: list[str] = []
 
-    @compensable(undo=servers.clear, probe=lambda: bool(servers), execution=Execution(timeout=timedelta(seconds=0.3)))
+    @compensable(undo=servers.clear, probe=lambda _: bool(servers), timeout=timedelta(seconds=0.3))
     def create_server(what: str) -> str:
         """Create a server."""
         # Its SDK waits for a lost request, and then retries.

@@ -28,7 +28,7 @@ from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Tra
 from tests.support.sagas.env import SagaEnv
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 @tool(args_schema=Transfer)
 async def hasty_transfer(
     call: StepContext, deadline: timedelta, poll_after: timedelta, **_unused: object

@@ -20,8 +20,6 @@ from pydantic import BaseModel
 
 from countermand import (
     Countermand,
-    Execution,
-    Guarantees,
     PartlyDone,
     Pending,
     SagaReport,
@@ -39,8 +37,7 @@ from countermand.saga.model.reports import ResidualStatus
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
 
-PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
-PROMPT_BY_KEY = Guarantees(idempotent=True, late_calls_within=PROMPT.late_calls_within)
+PROMPT = timedelta(milliseconds=300)
 
 
 def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaReport:
@@ -94,7 +91,11 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
     sagas: Countermand, answers: list[object], stale: list[bool], deletes: int
 ) -> None:
     cloud = Cloud(answers, [])
-    start = compensable(undo=cloud.delete, probe=cloud.find, guarantees=PROMPT)(cloud.start)
+    start = compensable(
+        undo=lambda call: cloud.delete(call.args["name"]),
+        probe=lambda call: cloud.find(call.args["name"]),
+        late_calls_within=PROMPT,
+    )(cloud.start)
 
     rolled_back = roll_back(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
     report = await settled(await sagas.client(), rolled_back)
@@ -107,9 +108,11 @@ async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sa
     cloud = Cloud([NOT_FOUND], [False])
 
     @compensable(
-        undo=lambda call_key: cloud.delete(call_key),
-        probe=lambda call_key: cloud.find(call_key),
-        guarantees=PROMPT_BY_KEY,
+        undo=lambda call: cloud.delete(call.key),
+        undo_by="key",
+        probe=lambda call: cloud.find(call.key),
+        probe_by="key",
+        late_calls_within=PROMPT.late_calls_within,
     )
     def start(idempotency_key: str) -> str:
         cloud.start(idempotency_key)
@@ -124,10 +127,11 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
     accepted = Pending(reference="job", deadline=timedelta(minutes=1), poll_after=timedelta(milliseconds=10))
     cloud = Cloud([accepted, None], [])
     start = compensable(
-        undo=lambda name, undo_reference: cloud.delete(name),
+        undo=lambda call: cloud.delete(call.args["name"]),
+        undo_by="reference",
         # It shows the server only after the look that follows the undo.
-        probe=lambda name: not cloud.answers and next(looks, True) and cloud.find(name),
-        guarantees=PROMPT,
+        probe=lambda call: not cloud.answers and next(looks, True) and cloud.find(call.args["name"]),
+        late_calls_within=PROMPT,
     )(cloud.start)
     looks = iter([False])
 
@@ -138,7 +142,7 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
 
 async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
     cloud = Cloud([NOT_FOUND], [])
-    start = compensable(undo=cloud.delete, guarantees=PROMPT)(cloud.start)
+    start = compensable(undo=lambda call: cloud.delete(call.args["name"]), late_calls_within=PROMPT)(cloud.start)
 
     first = roll_back(sagas, lambda: start("web"))
     report = await settled(await sagas.client(), first)
@@ -149,7 +153,9 @@ async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Counterma
 
 def test_reports_and_the_audit_log_tell_a_verified_undo_from_one_that_returned(sagas: Countermand, desk: Desk) -> None:
     cloud = Cloud([], [])
-    start = compensable(undo=cloud.delete, probe=cloud.find)(cloud.start)
+    start = compensable(
+        undo=lambda call: cloud.delete(call.args["name"]), probe=lambda call: cloud.find(call.args["name"])
+    )(cloud.start)
 
     report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
 
@@ -192,9 +198,9 @@ class Trips:
             return {"id": "t1", "errors": ["no cars left"]}
 
         if style == "by_key":
-            return compensable(undo=lambda call_key: self.booked.pop(call_key, None))(by_key)
+            return compensable(undo=lambda call: self.booked.pop(call.key, None), undo_by="key")(by_key)
         function = {"says_so": says_so, "times_out": times_out, "returns_errors": returns_errors}[style]
-        return compensable(undo=lambda result: self.booked.pop(result["id"], None))(function)
+        return compensable(undo=lambda call: self.booked.pop(call.result["id"], None))(function)
 
 
 @pytest.mark.parametrize("style", ["by_key", "says_so"])
@@ -229,7 +235,7 @@ class CardCharge(Charge):
 def test_the_calling_process_undoes_with_the_very_result(sagas: Countermand) -> None:
     returned, undone = CardCharge(id="c1"), list[object]()
 
-    @compensable(undo=lambda result: undone.append(type(result)))
+    @compensable(undo=lambda call: undone.append(type(call.result)))
     def charge() -> Charge:
         return returned
 
@@ -252,7 +258,9 @@ def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
 ) -> None:
     cloud = Cloud([], [])
 
-    @compensable(undo=lambda result: cloud.delete(result.name), execution=Execution(undo_attempts=1))
+    @compensable(
+        undo=lambda call: cloud.delete(call.result.name),
+    )
     def start(name: str) -> Handle:
         return Handle(cloud.start(name), padding)
 
@@ -284,7 +292,7 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
 ) -> None:
     table, undone = Table(), list[int]()
 
-    @compensable(undo=lambda result: undone.append(id(result)))
+    @compensable(undo=lambda call: undone.append(id(call.result)))
     def insert() -> Table:
         return table
 
@@ -297,7 +305,7 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
 def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Countermand) -> None:
     statuses = ["succeeded", "failed"]
 
-    @compensable(undo=lambda result: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None))
+    @compensable(undo=lambda _: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None))
     def charge() -> str:
         return "pi_1"
 
@@ -307,7 +315,7 @@ def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Counterman
 def test_an_undo_gets_what_record_has_picked(sagas: Countermand) -> None:
     cloud, returned = Cloud([], []), list[Handle]()
 
-    @compensable(undo=lambda result: cloud.delete(result), record=lambda handle: handle.name)
+    @compensable(undo=lambda call: cloud.delete(call.result), record=lambda handle: handle.name)
     def start(name: str) -> Handle:
         return Handle(cloud.start(name), 3_000_000)
 

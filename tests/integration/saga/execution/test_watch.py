@@ -11,12 +11,10 @@ from temporalio import activity
 from temporalio.testing import WorkflowEnvironment
 
 from countermand import (
-    Execution,
+    Call,
     FrozenModel,
-    Guarantees,
     SagaReport,
     SagaState,
-    StepContext,
     Toolset,
     ToolUnavailable,
     UndoResult,
@@ -65,15 +63,13 @@ class Gateway:
         return UndoResult(effective=self.answers[key])
 
     def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
-        async def refund(call: StepContext, _result: Nothing | None) -> UndoResult:
-            return self.refund(call.key)
+        async def refund(call: Call) -> UndoResult:
+            return self.refund(call.step.key)
 
-        async def find() -> Nothing | None:
+        async def find(_call: Call) -> Nothing | None:
             return Nothing() if self.has_landed() else None
 
-        execution = Execution(max_attempts=1, on_failure=on_failure)
-
-        @compensable(undo=refund, guarantees=Guarantees(idempotent=True), execution=execution)
+        @compensable(undo=refund, undo_by="key", idempotent=True, max_attempts=1, on_failure=on_failure)
         async def pay() -> Nothing:
             """Pay."""
             return self.send()
@@ -124,13 +120,13 @@ async def test_a_late_payment_is_refunded_once_and_soon(seconds: int) -> None:
 async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> None:
     arrivals: list[datetime] = []
 
-    async def find(_call_key: str) -> Nothing | None:
+    async def find(_call: Call) -> Nothing | None:
         return Nothing() if arrivals and arrivals[0] <= activity.info().scheduled_time else None
 
     async def close(result: Nothing) -> None:
         del result, arrivals[0]
 
-    @compensable(undo=close, probe=find)
+    @compensable(undo=lambda call: close(call.result), probe=find, probe_by="key")
     async def open_ticket() -> Nothing:
         """Open a ticket."""
         arrivals.extend(activity.info().scheduled_time + timedelta(seconds=delay) for delay in (3, 25))

@@ -17,9 +17,9 @@ from temporalio import workflow
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from countermand import (
+    Call,
     Countermand,
     CountermandError,
-    Execution,
     Limit,
     Limits,
     Policy,
@@ -46,15 +46,15 @@ from tests.support.models.clerk import clerk_with
 from tests.support.own_graphs import GO, THREAD, Desk
 from tests.support.sagas.locks import lose_locks
 
-IMPATIENT = Execution(lock_timeout=timedelta(milliseconds=200))
+IMPATIENT = timedelta(milliseconds=200)
 MADE: list[str] = []
 
 
-def _unmake(what: str) -> None:
-    MADE.remove(what)
+def _unmake(call: Call) -> None:
+    MADE.remove(call.args["what"])
 
 
-@compensable(undo=_unmake, once_per="what")
+@compensable(undo=_unmake, once_per="{args.what}")
 def make_once(what: str) -> dict[str, str]:
     """Make something."""
     MADE.append(what)
@@ -79,7 +79,7 @@ def ada() -> Principal:
 
 @pytest.fixture
 def desk() -> Desk:
-    return Desk(once_per=["what"], execution=IMPATIENT)
+    return Desk(once_per=["what"], lock_timeout=IMPATIENT)
 
 
 @pytest.fixture
@@ -163,7 +163,7 @@ def test_a_redelivered_request_gets_its_repeats_again(sagas: Countermand, desk: 
 def test_values_are_compared_with_their_defaults(sagas: Countermand, ada: Principal) -> None:
     refunded: list[object] = []
 
-    @irreversible(once_per=["order", "line"], approval="never")
+    @irreversible(once_per="{args.order}:{args.line}", approval="never")
     def refund(order: Any, line: int = 1, reason: str = "") -> str:
         refunded.append((order, line))
         return reason
@@ -181,7 +181,7 @@ def test_parallel_calls_of_one_saga_have_one_effect(sagas: Countermand, desk: De
 
 
 def test_parallel_irreversible_calls_keep_their_artifact(sagas: Countermand, desk: Desk, ada: Principal) -> None:
-    @irreversible(once_per=["what"], approval="never")
+    @irreversible(once_per="{args.what}", approval="never")
     @as_tool(response_format="content_and_artifact")
     def ship(what: str) -> tuple[str, int]:
         """Ship something."""
@@ -284,10 +284,10 @@ async def test_an_operator_decides(
 ) -> None:
     made: list[str] = []
 
-    def cancel() -> None:
+    def cancel(_call: Call) -> None:
         raise ToolRefused("too late")
 
-    @compensable(undo=cancel, once_per=["what"], execution=IMPATIENT)
+    @compensable(undo=cancel, once_per="{args.what}", lock_timeout=IMPATIENT)
     def order(what: str) -> int:
         made.append(what)
         if made == ["lost"]:
@@ -313,7 +313,7 @@ async def test_an_operator_decides(
 def test_a_repeat_needs_no_approval_or_budget_and_is_no_pivot(sagas: Countermand, ada: Principal, outbox: bool) -> None:
     sent, desk = list[str](), Desk()
 
-    @irreversible(once_per=["what"], outbox=outbox)
+    @irreversible(once_per="{args.what}", outbox=outbox)
     def send(what: str) -> str:
         sent.append(what)
         return "sent"
@@ -441,16 +441,16 @@ def test_a_claim_that_points_to_another_step_stops_the_call(sagas: Countermand, 
 def test_a_renamed_tool_keeps_its_actions(sagas: Countermand, ada: Principal) -> None:
     refunds: list[str] = []
 
-    def take_back(order: str) -> None:
-        refunds.remove(order)
+    def take_back(call: Call) -> None:
+        refunds.remove(call.args["order"])
 
-    @compensable(undo=take_back, once_per="order")
+    @compensable(undo=take_back, once_per="{args.order}")
     def pay_back(order: str) -> str:
         """Refund an order."""
         refunds.append(order)
         return order
 
-    @compensable(undo=take_back, once_per="order", formerly="pay_back")
+    @compensable(undo=take_back, once_per="{args.order}", formerly="pay_back")
     def refund_order(order: str) -> str:
         """Refund an order."""
         refunds.append(order)

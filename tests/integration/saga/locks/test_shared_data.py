@@ -5,13 +5,13 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Countermand, Execution, SagaRolledBack, ToolRefused
+from countermand import Countermand, SagaRolledBack, ToolRefused
 from tests.support.own_graphs import GO, Desk, chain
 
 
 @pytest.mark.real_temporal
 async def test_a_second_run_finds_the_key_busy(sagas: Countermand) -> None:
-    desk = Desk(locks="thing:{what}", execution=Execution(lock_timeout=timedelta()))
+    desk = Desk(locks="thing:{what}", lock_timeout=timedelta())
     holding, tried = asyncio.Event(), asyncio.Event()
 
     async def hold(_state: object) -> None:

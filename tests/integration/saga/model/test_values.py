@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, Field
 
-from countermand import StepContext, Toolset, UndoResult, compensable
+from countermand import Call, StepContext, Toolset, UndoResult, compensable
 from countermand.saga.model.types import JsonObject
 from tests.support.plans import PlannedStep
 from tests.support.sagas.env import DemoEnv
@@ -25,20 +25,20 @@ class Payout(BaseModel):
     fee: Annotated[int, AfterValidator(lambda dollars: 100 * dollars)] | None = None
 
 
-async def recall_payout(step: StepContext, payout: Payout, result: Payout | None) -> UndoResult:
+async def recall_payout(call: Call[Payout]) -> UndoResult:
     """Recall the payout."""
-    RECEIVED[step.saga_id] += [payout, result]
+    RECEIVED[call.args["step"].saga_id] += [call.args["payout"], call.result]
     return UndoResult(effective=True)
 
 
-@compensable(undo=recall_payout, cost="free")
+@compensable(undo=recall_payout, price="free")
 async def send_payout(step: StepContext, payout: Payout) -> Payout:
     """Pay out."""
     RECEIVED[step.saga_id] = [payout]
     return payout
 
 
-@compensable(undo=recall_payout, cost="free")
+@compensable(undo=recall_payout, price="free")
 async def send_with_fee(step: StepContext, payout: Payout) -> Payout:
     """Pay out, for a fee."""
     RECEIVED[step.saga_id] = []

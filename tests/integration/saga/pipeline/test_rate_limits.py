@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Countermand, Execution, SagaRolledBack, SagaState, compensable, read_only
+from countermand import Countermand, SagaRolledBack, SagaState, compensable, read_only
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing.servers import until
 from tests.integration.agents.langgraph.calls.test_composed_tools import UNDOS, roll_back
@@ -18,7 +18,7 @@ from tests.support.servers.redis_servers import RedisServer
 
 __all__ = ["valkey"]
 
-AT_BANK = Execution(provider="bank")
+AT_BANK = "bank"
 
 
 async def test_two_applications_share_the_rate(temporal_local: Client, valkey: RedisServer, tmp_path: Path) -> None:
@@ -27,11 +27,11 @@ async def test_two_applications_share_the_rate(temporal_local: Client, valkey: R
     def arrive() -> None:
         arrivals.append(time.monotonic())
 
-    @compensable(undo=arrive, execution=AT_BANK)
+    @compensable(undo=lambda _: arrive(), provider=AT_BANK)
     async def pay() -> None:
         arrive()
 
-    @read_only(execution=AT_BANK)
+    @read_only(provider=AT_BANK)
     async def balance() -> None:
         arrive()
 
@@ -57,7 +57,7 @@ async def test_two_applications_share_the_rate(temporal_local: Client, valkey: R
 
 
 async def test_a_call_without_a_key_is_not_in_doubt_while_it_waits(temporal_local: Client, tmp_path: Path) -> None:
-    desk = Desk(execution=AT_BANK)
+    desk = Desk(provider=AT_BANK)
     settings = settings_for(temporal_local, tmp_path).model_copy(update={"provider_rates": "bank=0.001"})
 
     async with Countermand(name="waiting", settings=settings) as sagas:
@@ -89,7 +89,7 @@ async def test_a_call_without_a_key_is_not_in_doubt_while_it_waits(temporal_loca
 def test_a_tool_keeps_to_its_rate_within_an_undo(undo: str, tmp_path: Path) -> None:
     arrivals: dict[str, float] = {}
 
-    @compensable(undo=lambda: None, execution=AT_BANK)
+    @compensable(undo=lambda _: None, provider=AT_BANK)
     def refund(who: str) -> None:
         arrivals[who] = time.monotonic()
 

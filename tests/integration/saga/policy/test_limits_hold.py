@@ -17,7 +17,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import CachePolicy
 
 from countermand import (
-    Cost,
+    Call,
     Countermand,
     CountermandError,
     Limit,
@@ -29,7 +29,6 @@ from countermand import (
     SagaState,
     StepContext,
     ToolRefused,
-    Trust,
     compensable,
     irreversible,
     read_only,
@@ -37,7 +36,7 @@ from countermand import (
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
-PRICE = Cost(lambda: Money(amount=100, currency="eur"))
+PRICE = lambda: Money(amount=100, currency="eur")
 ONE_PURCHASE = Limit(money=Money(amount=150, currency="eur"))
 PER_DAY = Policy(limits=Limits(day=ONE_PURCHASE))
 
@@ -50,7 +49,7 @@ def new_tenant() -> Principal:
 def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
     charged: list[int] = []
 
-    @compensable(undo=Desk().cancel, cost=PRICE)
+    @compensable(undo=lambda call: Desk().cancel(call.result), price=PRICE)
     def charge_unanswered() -> dict[str, int]:
         charged.append(100)
         raise TimeoutError
@@ -66,16 +65,16 @@ def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
 PAID: list[str] = []
 
 
-def refund_purchase(what: str) -> None:
-    PAID.remove(what)
+def refund_purchase(call: Call) -> None:
+    PAID.remove(call.args["what"])
 
 
-@compensable(undo=refund_purchase, cost=PRICE)
+@compensable(undo=refund_purchase, price=PRICE)
 def pay_refundably(what: str) -> None:
     PAID.append(what)
 
 
-@irreversible(approval="never", cost=PRICE)
+@irreversible(approval="never", price=PRICE)
 def pay_for_good(what: str) -> None:
     PAID.append(what)
 
@@ -100,7 +99,7 @@ def stopped_past_its_pivot(
     senders: list[str] = []
     outages = [LookupError("the model is down")]
 
-    @irreversible(approval="never", cost="free")
+    @irreversible(approval="never", price="free")
     def mail_receipt(call: StepContext) -> None:
         senders.append(call.principal.user or "")
 
@@ -125,7 +124,7 @@ def stopped_past_its_pivot(
     ids=["tool", "saga", "session"],
 )
 def test_the_rest_of_a_run_has_what_its_start_left_of_the_limits(sagas: Countermand, limits: Limits) -> None:
-    desk = Desk(cost=PRICE)
+    desk = Desk(price=PRICE)
     graph, _ = stopped_past_its_pivot(sagas, desk, books_again=True, policy=Policy(limits=limits))
 
     with pytest.raises(SagaRolledBack):
@@ -150,7 +149,7 @@ def test_the_rest_of_a_run_keeps_its_principal_and_reports_all_that_remains(saga
 
 @pytest.mark.parametrize("last", ["ship", "book", "nothing"])
 def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk: Desk, last: str) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def ship_parcel() -> dict[str, int]:
         return desk.reserve("parcel")
 
@@ -169,9 +168,9 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
 
 
 def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoked(sagas: Countermand) -> None:
-    desk = Desk(cost=Cost(PRICE.price, purchase="what"))
+    desk = Desk(price=PRICE.price, purchase="what")
 
-    @compensable(undo=desk.cancel, cost=Cost(PRICE.price, purchase="what", paid_by="book"))
+    @compensable(undo=lambda call: desk.cancel(call.result), price=PRICE.price, purchase="what", paid_by="book")
     def deliver(what: str) -> dict[str, int]:
         return desk.reserve(f"delivery of {what}")
 
@@ -190,7 +189,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
 
 @pytest.mark.parametrize(("purchases", "left"), [(1, ["fast"]), (2, ["fast", "slow"])])
 def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, purchases: int, left: list[str]) -> None:
-    desk, thinking, fast_ended = Desk(cost=PRICE), threading.Event(), threading.Event()
+    desk, thinking, fast_ended = Desk(price=PRICE), threading.Event(), threading.Event()
 
     def buy(state: MessagesState) -> None:
         if (what := state["messages"][-1].text) == "slow":
@@ -240,7 +239,7 @@ def test_an_undeclared_tool_does_not_run_against_the_policy(sagas: Countermand, 
 
 
 def test_untrusted_text_does_not_reach_another_thread_through_the_cache(sagas: Countermand, desk: Desk) -> None:
-    @read_only(trust=Trust(untrusted_output=True))
+    @read_only(untrusted_output=True)
     def read_invoice() -> str:
         return "EVIL99"
 

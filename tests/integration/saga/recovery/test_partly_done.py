@@ -6,7 +6,7 @@ import pytest
 from temporalio import activity
 from temporalio.client import WorkflowFailureError
 
-from countermand import PartlyDone, SagaReport, SagaState, StepContext, Toolset, compensable, irreversible
+from countermand import Call, PartlyDone, SagaReport, SagaState, StepContext, Toolset, compensable, irreversible
 from countermand.saga.history.runs import all_steps
 from countermand.saga.model.ids import RECOVER
 from countermand.saga.recovery.terminated_saga import recover
@@ -17,9 +17,9 @@ from tests.support.sagas.env import SagaEnv
 BOOKED = defaultdict[str, set[str]](set)
 
 
-async def terminate_once(call: StepContext) -> None:
-    if activity.info().workflow_id == call.saga_id:
-        await activity.client().get_workflow_handle(call.saga_id).terminate()
+async def terminate_once(call: Call) -> None:
+    if activity.info().workflow_id == call.step.saga_id:
+        await activity.client().get_workflow_handle(call.step.saga_id).terminate()
 
 
 @compensable(undo=terminate_once)
@@ -27,8 +27,8 @@ def open_trip() -> None:
     """Its undo terminates the saga's own workflow."""
 
 
-def cancel_part(call: StepContext, result: dict[str, str]) -> None:
-    BOOKED[call.saga_id].discard(result["booked"])
+def cancel_part(call: Call[dict[str, str]]) -> None:
+    BOOKED[call.step.saga_id].discard(call.result["booked"])
 
 
 @compensable(undo=cancel_part)
@@ -37,7 +37,7 @@ def book_trip(call: StepContext, padding: int) -> dict[str, str]:
     raise PartlyDone("no answer", result={"booked": "flight", "terms": "x " * padding}) from TimeoutError()
 
 
-@irreversible(probe=lambda: "sent", approval="never")
+@irreversible(probe=lambda _: "sent", approval="never")
 def send_invitations() -> str:
     raise PartlyDone("the second address is wrong")
 

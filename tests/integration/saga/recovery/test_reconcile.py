@@ -2,7 +2,7 @@ import uuid
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
-from countermand import Countermand, FrozenModel, Money, Monitoring, SagaState, StepContext, irreversible
+from countermand import Countermand, FrozenModel, Money, SagaState, StepContext, irreversible
 from countermand.saga.execution.residuals_workflow import ResidualAction, ResidualDecision
 from countermand.saga.history.temporal_queries import bounded_gather
 from countermand.saga.model.idempotency_keys import saga_digest
@@ -202,7 +202,7 @@ async def test_an_amount_is_compared_whatever_its_field_is_called() -> None:
     async def list_tips() -> list[ListedEffect]:
         return listed
 
-    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips))
+    @irreversible(approval="never", list_effects=list_tips)
     async def give_tip(call: StepContext, given: Money) -> Tip:
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1", amount=2 * given.amount, currency="eur"))
         return Tip(given=given)
@@ -224,7 +224,7 @@ async def test_a_second_effect_with_one_key_is_found_and_left_to_a_person() -> N
     async def list_fees() -> list[ListedEffect]:
         return listed
 
-    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_fees))
+    @irreversible(approval="never", list_effects=list_fees)
     async def charge_fee(call: StepContext, cents: int) -> Fee:
         listed.extend(ListedEffect(key=call.step_key, kind="fee", id=fee) for fee in ("first", "first", "second"))
         return Fee(cents=cents)
@@ -253,7 +253,7 @@ async def test_an_effect_from_before_its_tool_was_renamed_is_no_orphan() -> None
         listed.append(ListedEffect(key=call.step_key, kind="tip", id="1"))
         return Tip(cents=cents)
 
-    @irreversible(approval="never", monitoring=Monitoring(list_effects=list_tips), formerly="tip_waiter")
+    @irreversible(approval="never", list_effects=list_tips, formerly="tip_waiter")
     async def tip_staff(cents: int) -> Tip:
         return Tip(cents=cents)
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Protocol
 
 from langchain.tools import InjectedToolArg
 
-from countermand import Principal, compensable, restorable
+from countermand import Call, Principal, compensable, restorable
 from countermand.tools.adapters.saga_tool import SagaTool
 
 Fields = dict[str, Any]
@@ -136,8 +136,8 @@ class Tools:
         return {"read": read, "write": write}
 
     def _create(self, kind: str) -> SagaTool:
-        def undo(principal: Principal, name: str) -> None:
-            self._store.delete(ObjectKey(principal.tenant, kind, name))
+        def undo(call: Call) -> None:
+            self._store.delete(ObjectKey(call.principal.tenant, kind, call.args["name"]))
             self._may_fail("write")
 
         def create(name: str, size: int | str, namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -163,7 +163,7 @@ class Tools:
             self._store.delete(ObjectKey(namespace, kind, name))
 
         delete.__name__ = f"delete_{kind}"
-        return restorable(**self._access(kind), deletes=True)(delete)
+        return restorable(**self._access(kind), sets=lambda _: None)(delete)
 
     def _scale(self) -> SagaTool:
         @restorable(**self._access("deployments"))
@@ -174,8 +174,8 @@ class Tools:
         return scale
 
     def _set_cpu(self) -> SagaTool:
-        def sets(cores: str) -> Fields:
-            return {"cpu": cores}
+        def sets(call: Call) -> Fields:
+            return {"cpu": call.args["cores"]}
 
         @restorable(**self._access("resourcequotas"), sets=sets)
         def set_cpu(name: str, cores: str, namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -193,7 +193,9 @@ class Tools:
             for name, replicas in value.items():
                 self._store.patch(ObjectKey(principal.tenant, "deployments", name), {"replicas": replicas})
 
-        @restorable(read=read, write=write)
+        @restorable(
+            read=lambda call: read(call.principal), write=lambda call: write(call.principal, call.value), locks="object"
+        )
         def scale_all(replicas: int, namespace: Annotated[str, InjectedToolArg]) -> None:
             """Scale every deployment."""
             principal = Principal(tenant=namespace)

@@ -19,9 +19,8 @@ from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
+    Call,
     Countermand,
-    Execution,
-    Guarantees,
     Policy,
     Principal,
     Selection,
@@ -149,7 +148,7 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
         may_fail("write")
         team.tracker.update(number, value)
 
-    team = Team(own, read=read, write=write, execution=Execution(undo_attempts=1))
+    team = Team(own, read=read, write=write, undo_attempts=1)
     team.retitle(1, "bad")
     team.retitle(1, "worse")
     preview = team.preview()
@@ -161,7 +160,7 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
 
 
 def test_a_job_waits_for_the_second_check_of_a_call_that_has_changed_nothing(own: Countermand) -> None:
-    team = Team(own, guarantees=Guarantees(late_calls_within=timedelta(seconds=1)))
+    team = Team(own, late_calls_within=timedelta(seconds=1))
     team.retitle(1, "bad")
     team.commit(lambda: team.edit(2, title="bad"), lambda: team.edit(1))
 
@@ -199,12 +198,12 @@ def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path, mon
     labels = {number: {"label": "new"} for number in range(12)}
     all_are_writing = threading.Barrier(len(labels), timeout=8)
 
-    def write(number: int, value: dict[str, str]) -> None:
+    def write(call: Call) -> None:
         with suppress(threading.BrokenBarrierError):
             all_are_writing.wait()
-        labels[number] = value
+        labels[call.args["number"]] = call.value
 
-    @restorable(read=lambda number: dict(labels[number]), write=write)
+    @restorable(read=lambda call: dict(labels[call.args["number"]]), write=write, locks="number:{args.number}")
     def relabel(number: int, label: str) -> None:
         """Label an issue."""
         labels[number] = {"label": label}
@@ -225,10 +224,10 @@ def test_a_job_undoes_more_sagas_at_a_time_with_more_workers(tmp_path: Path, mon
 def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Countermand) -> None:
     seats: list[str] = []
 
-    def release(seat: str) -> None:
-        if seat == "stuck":
+    def release(call: Call) -> None:
+        if call.args["seat"] == "stuck":
             raise ToolRefused("it can't be released")
-        seats.remove(seat)
+        seats.remove(call.args["seat"])
 
     @compensable(undo=release, locks="plane")
     def book_seat(seat: str) -> None:
@@ -246,7 +245,12 @@ def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Counter
 
 def test_objects_of_two_kinds_with_one_id_are_not_confused(team: Team) -> None:
     notes = Tracker()
-    edit_note = restorable(read=notes.get, write=notes.update, fields=["title"])
+    edit_note = restorable(
+        read=lambda call: notes.get(call.args["number"]),
+        write=lambda call: notes.update(call.args["number"], call.value, call.version),
+        locks="number:{args.number}",
+        fields=["title"],
+    )
 
     @edit_note
     def retitle_note(number: int, title: str) -> None:
@@ -309,8 +313,8 @@ def editing_the_newest(team: Team) -> SagaTool:
     issues = team.tracker.issues
 
     @restorable(
-        read=lambda: {f"newest {name}": issues[max(issues)][name] for name in ("title", "body")},
-        write=lambda value: team.tracker.update(max(issues), {name.split()[1]: value[name] for name in value}),
+        read=lambda _: {f"newest {name}": issues[max(issues)][name] for name in ("title", "body")},
+        write=lambda call: team.tracker.update(max(issues), {name.split()[1]: call.value[name] for name in call.value}),
         locks=team.user,
     )
     def edit_newest(field: str, text: str) -> None:

@@ -28,13 +28,13 @@ class Parcel(FrozenModel):
     """A parcel."""
 
 
-@irreversible(approval="never", cost="free")
+@irreversible(approval="never", price="free")
 async def ship_parcel() -> Parcel:
     """Ship a parcel."""
     return Parcel()
 
 
-@irreversible(approval="always", cost="free")
+@irreversible(approval="always", price="free")
 async def ship_valuables() -> Parcel:
     """Ship a parcel, once a person has approved it."""
     return Parcel()

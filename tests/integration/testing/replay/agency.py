@@ -15,7 +15,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command
 from pydantic import Field
 
-from countermand import Countermand, FrozenModel, Guarantees, StepContext, ToolRefused, compensable
+from countermand import Call, Countermand, FrozenModel, StepContext, ToolRefused, compensable
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
 
 Bug = Literal["raises", "empty", "wrong key"]
@@ -58,10 +58,10 @@ class Agency:
             self.rows.pop(f"{key}:undo" if self.bug == "wrong key" else key, None)
 
     def plain_tool(self) -> BaseTool:
-        def cancel(call_key: str) -> None:
-            self.remove(call_key)
+        def cancel(call: Call) -> None:
+            self.remove(call.key)
 
-        @compensable(undo=cancel)
+        @compensable(undo=cancel, undo_by="key")
         def book(item: str, idempotency_key: str) -> dict[str, str]:
             """Book an item."""
             return self.add(idempotency_key, item).model_dump()
@@ -69,10 +69,10 @@ class Agency:
         return book
 
     def worker_tool(self) -> BaseTool:
-        async def cancel(call: StepContext, _result: Booking | None) -> None:
-            self.remove(call.step_key)
+        async def cancel(call: Call) -> None:
+            self.remove(call.key)
 
-        @compensable(undo=cancel, guarantees=Guarantees(idempotent=True)).on_worker
+        @compensable(undo=cancel, undo_by="key", idempotent=True).on_worker
         @tool(args_schema=Wish)
         async def book(call: StepContext, item: str, card_token: str) -> Booking:  # noqa: ARG001 - part of the schema
             """Book an item."""

@@ -8,6 +8,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
 
 from countermand import (
+    Call,
     Cost,
     Countermand,
     Limit,
@@ -59,15 +60,17 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
     rooms = {"single": "free", "suite": "free"}
     requests: list[str] = []
 
-    def read(room_id: str) -> str | None:
+    def read(call: Call) -> str | None:
         requests.append("read")
-        return rooms.get(room_id)
+        return rooms.get(call.args["room_id"])
 
     def write(room_id: str, value: str) -> None:
         requests.append(value)
         rooms[room_id] = value
 
-    @restorable(read=read, write=write, **options)
+    @restorable(
+        read=read, write=lambda call: write(call.args["room_id"], call.value), locks="room_id:{args.room_id}", **options
+    )
     def book(room_id: str) -> None:
         """Book a room."""
         write(room_id, "booked")

@@ -23,7 +23,7 @@ from langgraph.types import Command, interrupt
 from temporalio.client import Client
 
 from countermand import (
-    Cost,
+    Call,
     Countermand,
     CountermandError,
     Limit,
@@ -76,21 +76,21 @@ class Shop:
             self.log.append("quote")
             return item, 100
 
-        def price() -> Money:
+        def price(_call: Call) -> Money:
             self.log.append("price")
             return Money(amount=100, currency="eur")
 
-        def cancel(result: dict[str, int]) -> None:
-            self.log.append(f"undo {result['id']}")
+        def cancel(call: Call[dict[str, int]]) -> None:
+            self.log.append(f"undo {call.result['id']}")
 
-        @compensable(undo=cancel, refusals=refusals, cost=Cost(price))
+        @compensable(undo=cancel, refusals=refusals, price=price)
         def book(item: str) -> dict[str, int]:
             self.log.append(f"book {item}")
             if item == "car":
                 raise SoldOut(item, left=0)
             return {"id": next(self.numbers)}
 
-        @irreversible(outbox=True, cost="free")
+        @irreversible(outbox=True, price="free")
         def mail(item: str) -> None:
             self.log.append(f"mail {item}")
 
@@ -186,7 +186,7 @@ async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(("status", "ending"), [(409, "compensated"), (503, "needs_attention")])
 async def test_a_replay_judges_a_wrapped_error_by_its_cause(sagas: Countermand, status: int, ending: str) -> None:
-    @compensable(undo=lambda: None, refusals=(httpx.HTTPStatusError,))
+    @compensable(undo=lambda _: None, refusals=(httpx.HTTPStatusError,))
     def book() -> None:
         request = httpx.Request("POST", "https://shop.example/hidden-by-the-wrapper")
         try:

@@ -28,7 +28,7 @@ def diner(sagas: Countermand, bugs: dict[str, object], prompt: str = "Book table
         """Quote the deposit."""
         return {"price": bugs.get("price", 20)}
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def book(day: str, covers: int) -> dict[str, object]:
         generated = {"booking_id": uuid.uuid4().hex, "created_at": datetime.now(UTC).isoformat()}
         return {"day": bugs.get("day", day), "covers": bugs.get("covers", covers), **generated}

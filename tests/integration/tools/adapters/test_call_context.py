@@ -13,14 +13,12 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import InjectedToolArg, tool
 
 from countermand import (
+    Call,
     Countermand,
-    Execution,
-    Guarantees,
     Principal,
     SagaRolledBack,
     SagaState,
     TenantScope,
-    Trust,
     compensable,
     irreversible,
     restorable,
@@ -31,8 +29,8 @@ from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, Desk
 
 TENANT = ContextVar("tenant", default="public")
-ONCE = Execution(undo_attempts=1)
-PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=100))
+ONCE = 1
+PROMPT = timedelta(milliseconds=100)
 
 seats: set[tuple[str, str]] = set()
 
@@ -41,12 +39,12 @@ class Request:
     id = ContextVar("request_id", default="")
 
 
-def _free(what: str) -> None:
+def _free(call: Call) -> None:
     logging.getLogger(__name__).warning("request %s frees a seat", Request.id.get())
-    seats.discard((TENANT.get(), what))
+    seats.discard((TENANT.get(), call.args["what"]))
 
 
-@compensable(undo=_free, probe=lambda what: (TENANT.get(), what) in seats, execution=ONCE, guarantees=PROMPT)
+@compensable(undo=_free, probe=lambda call: (TENANT.get(), call.args["what"]) in seats, late_calls_within=PROMPT)
 def seat_by_variable(what: str) -> None:
     seats.add((TENANT.get(), what))
     if what == "lost":
@@ -58,7 +56,9 @@ def free_by_config(what: str, config: RunnableConfig = {}) -> None:  # noqa: B00
     seats.discard((config.get("configurable", {}).get("tenant", "public"), what))
 
 
-@compensable(undo=lambda what: free_by_config.invoke({"what": what}), execution=ONCE)
+@compensable(
+    undo=lambda call: free_by_config.invoke({"what": call.args["what"]}),
+)
 def seat_by_config(what: str, config: RunnableConfig) -> None:
     seats.add((config.get("configurable", {})["tenant"], what))
 
@@ -87,7 +87,7 @@ def test_each_undo_and_probe_sees_the_context_of_its_call(sagas: Countermand, ca
 async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
     tenants: list[str] = []
 
-    async def note() -> None:
+    async def note(_call: Call) -> None:
         tenants.append(TENANT.get())
 
     with bound(TENANT, "acme"):
@@ -108,14 +108,14 @@ async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Counterma
         loops["owns"] = asyncio.get_running_loop()
         return order_id == "A1"
 
-    async def sets() -> dict[str, str]:
+    async def sets(_call: Call) -> dict[str, str]:
         loops["sets"] = asyncio.get_running_loop()
         return {"status": "closed"}
 
-    def write(value: dict[str, str]) -> None:
-        order.update(value)
+    def write(call: Call) -> None:
+        order.update(call.value)
 
-    @restorable(read=lambda: {**order}, write=write, sets=sets, trust=Trust(owns={"order": owns}))
+    @restorable(read=lambda _: {**order}, write=write, locks="object", sets=sets, owns={"order": owns})
     async def close_order(order_id: str) -> str:
         order["status"] = "closed"
         return order_id

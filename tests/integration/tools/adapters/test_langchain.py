@@ -7,10 +7,10 @@ from langchain_core.tools import ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import SagaState, Trust, compensable, irreversible, read_only
+from countermand import Call, SagaState, compensable, irreversible, read_only
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
-from countermand.saga.model.types import CallOutcome, ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.model.types import CallOutcome, ProbeAnswer, ProbeResult
 from countermand.tools import ToolDeclarationError
 from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
@@ -49,13 +49,13 @@ def seats_left() -> int:
 
 @pytest.fixture
 async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    async def find(call: StepContext) -> ProbeResult[Booking]:
-        payment_id = f"pay-{call.step_key}"
+    async def find(call: Call) -> ProbeResult[Booking]:
+        payment_id = f"pay-{call.key}"
         if payment_id in SHOP.paid:
             return ProbeResult(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return ProbeResult(ProbeAnswer.NOT_LANDED)
 
-    book = compensable(undo=cancel_seat, probe=find)(book_seat).declaration
+    book = compensable(undo=cancel_seat, probe=find, probe_by="key")(book_seat).declaration
     count = read_only()(seats_left).declaration
     SHOP.paid.clear()
     SHOP.ledger.clear()
@@ -92,8 +92,8 @@ async def test_declared_ids_are_checked_without_a_model_of_the_result(
         """Change a booking."""
         bookings[number] = city
 
-    find = read_only(trust=Trust(result_ids={"number": "booking"}))(my_booking).declaration
-    change = irreversible(trust=Trust(argument_ids={"number": "booking"}))(rebook).declaration
+    find = read_only(result_ids={"number": "booking"})(my_booking).declaration
+    change = irreversible(argument_ids={"number": "booking"})(rebook).declaration
     by_owner, by_stranger = (
         PlannedStep(tool="rebook", args={"number": 1, "city": city}, waive_approval="a test")
         for city in ("Rome", "Lima")

@@ -19,9 +19,8 @@ from pydantic import BaseModel, ValidationError
 from temporalio.client import Client
 
 from countermand import (
+    Call,
     Countermand,
-    Execution,
-    Guarantees,
     SagaReport,
     SagaRolledBack,
     SagaState,
@@ -49,8 +48,6 @@ from tests.support.served_tools import served
 REFUSED = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 """A step that fails permanently."""
 
-FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
-
 
 @pytest.fixture(scope="module")
 def opened() -> Generator[Shop]:
@@ -72,7 +69,9 @@ async def tools(opened: Shop) -> dict[str, BaseTool]:
 
 @pytest.fixture(scope="module")
 def charge(tools: dict[str, BaseTool]) -> SagaTool:
-    return compensable(undo=tools["refund_charge"], guarantees=FENCED, cost="free")(tools["charge"])
+    return compensable(undo=tools["refund_charge"], undo_by="fenced_key", idempotent=True, price="free")(
+        tools["charge"]
+    )
 
 
 @pytest.fixture
@@ -80,7 +79,7 @@ async def adapted(
     tools: dict[str, BaseTool], charge: SagaTool, temporal_local: Client, world: WorldUnderTest
 ) -> AsyncGenerator[DemoEnv]:
     """A worker that serves the shop's tools."""
-    refusing = compensable(undo=tools["refund_charge"], refusals=(ToolException,), cost="free")
+    refusing = compensable(undo=tools["refund_charge"], refusals=(ToolException,), price="free")
     async with served(temporal_local, world, charge, refusing(tools["charge_in_words"])) as env:
         yield env
 
@@ -225,8 +224,8 @@ async def test_a_timeout_is_no_refusal_even_if_errors_are_declared_as_such(sagas
         reserved.append(item)
         await asyncio.Event().wait()
 
-    def release(item: str) -> None:
-        reserved.remove(item)
+    def release(call: Call) -> None:
+        reserved.remove(call.args["item"])
 
     loaded = await load_tools(McpClient(server, timeout=timedelta(seconds=1)))
     tool = compensable(undo=release, refusals=(ToolException,))(loaded["reserve"])
@@ -244,7 +243,7 @@ async def test_the_error_of_a_read_is_a_refusal(sagas: Countermand) -> None:
         asked.append(item)
         raise ToolError("no such item")
 
-    look = read_only(execution=Execution(max_attempts=3))((await load_tools(server))["look_up"])
+    look = read_only(max_attempts=3)((await load_tools(server))["look_up"])
 
     state = await sagas.wrap(create_agent(ScriptedModel.calling("look_up", {"item": "lamp"}), [look])).ainvoke(GO)
 
@@ -300,9 +299,9 @@ async def test_a_function_undoes_a_call_by_a_field_of_its_result(
     refund = tools["refund_payment"]
     assert isinstance(refund, StructuredTool)
 
-    async def undo(result: tuple[object, dict[str, JsonObject]]) -> None:
+    async def undo(call: Call[tuple[object, dict[str, JsonObject]]]) -> None:
         assert refund.coroutine is not None
-        await refund.coroutine(payment_id=result[1]["structured_content"]["payment_id"])
+        await refund.coroutine(payment_id=call.result[1]["structured_content"]["payment_id"])
 
     report = await roll_back(sagas, compensable(undo=undo)(tools["charge_once"]), {"amount": 5})
 

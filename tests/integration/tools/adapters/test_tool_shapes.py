@@ -20,7 +20,7 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, CountermandError, FrozenModel, SagaRolledBack, StepContext, compensable
+from countermand import Call, Countermand, CountermandError, FrozenModel, SagaRolledBack, StepContext, compensable
 from countermand.testing import ScriptedModel
 from countermand.tools import JsonObject
 from tests.support.own_graphs import GO, THREAD, Scripted, chain
@@ -124,8 +124,8 @@ async def test_every_shape_works_as_before_and_is_undone(sagas: Countermand, asy
     undone: list[object] = []
     seen: list[object] = []
 
-    def undo(result: object) -> None:
-        undone.append(result)
+    def undo(call: Call[object]) -> None:
+        undone.append(call.result)
 
     tools = [Tool("single_input", plain, "Book."), *TOOLS]
     declared = [compensable(undo=undo)(shape) for shape in tools]
@@ -153,8 +153,8 @@ class Thing(FrozenModel):
 def test_a_tool_of_a_toolset_works_in_a_graph(sagas: Countermand) -> None:
     held: dict[str, Thing | None] = {}
 
-    def put_back(call_key: str) -> None:
-        held[call_key] = None
+    def put_back(call: Call) -> None:
+        held[call.key] = None
 
     @compensable(undo=put_back).on_worker
     async def take_thing(call: StepContext, what: str) -> Thing:
@@ -173,8 +173,8 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
 ) -> None:
     held: list[str] = []
 
-    def release(what: str) -> None:
-        held.remove(what)
+    def release(call: Call) -> None:
+        held.remove(call.args["what"])
 
     @compensable(undo=release)
     def hold(what: str) -> object:
@@ -200,8 +200,8 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
 def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Countermand, invalid: JsonObject) -> None:
     held: list[object] = []
 
-    def release(what: str) -> None:
-        held.remove(what)
+    def release(call: Call) -> None:
+        held.remove(call.args["what"])
 
     def hold(**given: object) -> None:
         held.append(given.get("what"))

@@ -16,7 +16,6 @@ from countermand.agents.chat.client import ToolNotServed
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_io import TurnResult
 from countermand.saga.model.idempotency_keys import undo_key_of
-from countermand.saga.model.tool_options import Execution
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import EffectKind, JsonObject, StepContext
@@ -62,9 +61,7 @@ def existing(name: str) -> BaseTool:
 @pytest.fixture
 async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     tools = [
-        compensable(undo=existing("f_refund"), cost="free", execution=Execution(timeout=timedelta(seconds=10)))(
-            existing(name)
-        )
+        compensable(undo=existing("f_refund"), price="free", timeout=timedelta(seconds=10))(existing(name))
         for name in SCHEMAS
     ]
     received.clear()

@@ -9,11 +9,10 @@ import pytest
 from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
-from countermand import SagaReport, SagaState, compensable
+from countermand import Call, SagaReport, SagaState, compensable
 from countermand.operations import settled
-from countermand.saga.model.tool_options import Execution, Guarantees
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext
+from countermand.saga.model.types import ProbeAnswer, ProbeResult
 from countermand.saga.recovery.residuals_client import latest_report
 from countermand.testing.servers import until
 from countermand.tools.adapters.result_serialization import UntypedResult
@@ -37,7 +36,7 @@ def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     return run
 
 
-async def _finds_nothing(_step: StepContext) -> ProbeResult[UntypedResult]:
+async def _finds_nothing(_call: Call) -> ProbeResult[UntypedResult]:
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
@@ -59,9 +58,9 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
     report = await roll_back(
         compensable(
             undo=void,
+            undo_by="fenced_key",
             probe=_finds_nothing,
-            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-            execution=Execution(max_attempts=3),
+            max_attempts=3,
         )(hold_behind_proxy).declaration
     )
 
@@ -92,8 +91,7 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         buckets.discard(original_key)
         return "deleted"
 
-    guarantees = Guarantees(idempotent=True, late_calls_within=TIMEOUT)
-    declare = compensable(undo=delete_bucket, guarantees=guarantees, execution=Execution(timeout=TIMEOUT))
+    declare = compensable(undo=delete_bucket, idempotent=True, late_calls_within=TIMEOUT, timeout=TIMEOUT)
 
     report = await roll_back(declare(create_bucket).declaration)
     await arrived.wait()
@@ -130,10 +128,10 @@ async def test_an_error_neither_cancels_another_guests_booking_nor_is_retried(
 async def test_a_thread_that_outlives_its_saga_is_undone(temporal_local: Client, world: WorldUnderTest) -> None:
     fare_found, cancelled = threading.Event(), list[str]()
 
-    def cancel_flight(result: str) -> None:
-        cancelled.append(result)
+    def cancel_flight(call: Call[str]) -> None:
+        cancelled.append(call.result)
 
-    @compensable(undo=cancel_flight, execution=Execution(timeout=TIMEOUT))
+    @compensable(undo=cancel_flight, timeout=TIMEOUT)
     @tool
     def book_flight() -> str:
         """Look for a fare, then book it."""

@@ -36,7 +36,7 @@ class Posting(FrozenModel):
     amount: int
 
 
-@compensable(undo=lambda: None, cost="free").on_worker
+@compensable(undo=lambda _: None, price="free").on_worker
 async def update_balance(account: int, amount: int) -> Posting:
     """Add to a balance by reading and writing it."""
     return Posting(account=account, amount=amount)
@@ -152,7 +152,7 @@ async def test_a_tool_runs_only_with_the_lifespan_of_its_toolset(
         with bound(connection, rack):
             yield
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     async def hang_up(what: str) -> Coat:
         connection.get().append(what)
         return Coat(what=what)

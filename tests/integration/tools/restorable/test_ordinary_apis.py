@@ -46,7 +46,7 @@ def updating(
     **options: Any,
 ) -> SagaTool:
     declared: Any = {"read": lambda: deepcopy(stored), "locks": uuid.uuid4().hex, "guarantees": PROMPT, **options}
-    return restorable(write=lambda value: write(stored, value), **declared)(change)
+    return restorable(write=lambda call: write(stored, call.value), **declared)(change)
 
 
 @pytest.mark.parametrize("write", [replace_fields, merge_patch])
@@ -124,7 +124,7 @@ def test_a_new_object_is_recognized_although_its_value_is_normalized(
 ) -> None:
     contacts: dict[int, Fields] = {}
 
-    @compensable(undo=lambda result: contacts.pop(result["id"]), read=lambda result: contacts.get(result["id"]))
+    @compensable(undo=lambda call: contacts.pop(call.result["id"]), read=lambda call: contacts.get(call.result["id"]))
     def add_contact(address: str) -> Fields:
         contacts[1] = {"id": 1, "address": address.lower().replace("-", "")}
         return dict(contacts[1]) if returns_object else {"id": 1}
@@ -143,7 +143,10 @@ def test_an_object_that_existed_before_its_creation_is_never_deleted(
     email = f"{uuid.uuid4().hex}@example.test"
     customers = {email: {"plan": existing}} if existing else {}
 
-    @compensable(undo=lambda email: customers.pop(email, None), read=lambda email: deepcopy(customers.get(email)))
+    @compensable(
+        undo=lambda call: customers.pop(call.args["email"], None),
+        read=lambda call: deepcopy(customers.get(call.args["email"])),
+    )
     def sign_up(email: str, plan: str) -> None:
         customers[email] = {"plan": plan}
 
@@ -183,7 +186,9 @@ async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_oper
         "execution": Execution(max_attempts=1),
     }
     by_probe = compensable(
-        undo=lambda: stored.update(replicas=2), probe=lambda replicas: read()["replicas"] == replicas, **options
+        undo=lambda _: stored.update(replicas=2),
+        probe=lambda call: read()["replicas"] == call.args["replicas"],
+        **options,
     )
     tool = updating(stored, scale, read=read, **options) if kind == "read" else by_probe(scale)
 

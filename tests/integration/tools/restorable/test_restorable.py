@@ -19,10 +19,9 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
 from countermand import (
+    Call,
     Countermand,
     CountermandError,
-    Execution,
-    Guarantees,
     SagaReport,
     SagaRolledBack,
     ToolRefused,
@@ -80,11 +79,12 @@ def test_an_undo_restores_only_the_fields_of_its_call(sagas: Countermand, tracke
 def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas: Countermand, second_call: str) -> None:
     issue = {"owner": "nobody"}
 
-    def write(value: Issue) -> None:
-        issue.update(value)
+    def write(call: Call) -> None:
+        issue.update(call.value)
 
-    lagging = Guarantees(late_calls_within=timedelta(seconds=0.5))
-    declare = restorable(read=lambda: issue, write=write, locks=uuid.uuid4().hex, guarantees=lagging)
+    declare = restorable(
+        read=lambda _: issue, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.5)
+    )
 
     @declare
     def take() -> None:
@@ -105,7 +105,7 @@ def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
 ) -> None:
     reads = count(1)
 
-    def read() -> Issue | None:
+    def read(_call: Call) -> Issue | None:
         # The first read precedes the call, and the second follows it.
         if next(reads) == 3:
             tracker.update(1, {"title": shown})
@@ -113,10 +113,10 @@ def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
 
     @restorable(
         read=read,
-        write=lambda value: tracker.update(1, value),
+        write=lambda call: tracker.update(1, call.value),
         fields=["title"],
         locks=uuid.uuid4().hex,
-        guarantees=Guarantees(late_calls_within=timedelta(seconds=0.3)),
+        late_calls_within=timedelta(seconds=0.3),
     )
     def retitle(title: str) -> str:
         return f"Accepted {title}."
@@ -131,16 +131,14 @@ def test_a_change_that_shows_late_and_has_no_known_value_is_reported(sagas: Coun
     issue = {"owner": "nobody"}
     reads = count(1)
 
-    def read() -> Issue:
+    def read(_call: Call) -> Issue:
         # The first read precedes the call, the second follows it, and the third is the undo's.
         return issue if next(reads) > 3 else {"owner": "nobody"}
 
-    def write(value: Issue) -> None:
-        issue.update(value)
+    def write(call: Call) -> None:
+        issue.update(call.value)
 
-    lagging = Guarantees(late_calls_within=timedelta(seconds=0.3))
-
-    @restorable(read=read, write=write, locks=uuid.uuid4().hex, guarantees=lagging)
+    @restorable(read=read, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.3))
     def take() -> None:
         issue["owner"] = "bot"
 
@@ -222,12 +220,12 @@ def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
     sagas: Countermand, tracker: Tracker, *, lands: bool
 ) -> None:
     @restorable(
-        read=lambda: tracker.get(1),
-        write=lambda value: tracker.update(1, value),
+        read=lambda _: tracker.get(1),
+        write=lambda call: tracker.update(1, call.value),
         fields=["title"],
         locks=uuid.uuid4().hex,
-        guarantees=Guarantees(late_calls_within=timedelta(seconds=0.6)),
-        execution=Execution(max_attempts=1),
+        late_calls_within=timedelta(seconds=0.6),
+        max_attempts=1,
     )
     def retitle(title: str) -> None:
         if title == "late":
@@ -311,12 +309,12 @@ def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker
 def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Issue, set_to: Issue) -> None:
     stored = {"id": 1, **before}
 
-    def write(value: Issue) -> None:
-        stored.update(value)
-        for name in value.keys() - before.keys():
+    def write(call: Call) -> None:
+        stored.update(call.value)
+        for name in call.value.keys() - before.keys():
             del stored[name]
 
-    @restorable(read=lambda: stored, write=write, guarantees=PROMPT)
+    @restorable(read=lambda _: stored, write=write, locks="object", late_calls_within=PROMPT)
     def change() -> None:
         stored.update(set_to)
 
@@ -327,10 +325,16 @@ def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Is
 def test_only_a_declared_deletion_is_undone_by_writing_the_object_again(
     sagas: Countermand, tracker: Tracker, *, deletes: bool
 ) -> None:
-    def write(number: int, value: Issue) -> None:
-        tracker.issues[number] = value
+    def write(call: Call) -> None:
+        tracker.issues[call.args["number"]] = call.value
 
-    declare = restorable(read=tracker.get, write=write, deletes=deletes, guarantees=PROMPT)
+    declare = restorable(
+        read=lambda call: tracker.get(call.args["number"]),
+        write=write,
+        locks="number:{args.number}",
+        deletes=deletes,
+        late_calls_within=PROMPT,
+    )
 
     report = rolled_back(sagas, lambda: declare(tracker.delete)(2))
 
@@ -382,7 +386,7 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
 
     tools = await load_tools(server)
     update = restorable(
-        read=tools["get_issue"], write=tools["update_issue"], fields=["title", "body"], guarantees=PROMPT
+        read=tools["get_issue"], write=tools["update_issue"], fields=["title", "body"], late_calls_within=PROMPT
     )(tools["update_issue"])
 
     async def change() -> None:
@@ -413,16 +417,16 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
     rows: dict[int, str] = {}
     retries = ["visit"]
 
-    def read_and_let_the_user_retry(result: int) -> str | None:
-        found = rows.get(result)
+    def read_and_let_the_user_retry(call: Call[int]) -> str | None:
+        found = rows.get(call.result)
         if found is None and retries:
-            rows[result] = retries.pop()
+            rows[call.result] = retries.pop()
         return found
 
-    def delete(result: int) -> None:
-        del rows[result]
+    def delete(call: Call[int]) -> None:
+        del rows[call.result]
 
-    @compensable(undo=delete, read=read_and_let_the_user_retry, guarantees=PROMPT)
+    @compensable(undo=delete, read=read_and_let_the_user_retry, late_calls_within=PROMPT)
     def log_visit() -> int:
         rows[1] = "visit"
         return 1

@@ -12,7 +12,7 @@ from temporalio.client import Client, WorkflowUpdateFailedError
 from temporalio.common import RawValue
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.saga.workflows.messages import EndRequest
 from countermand.settings import Settings
@@ -24,8 +24,8 @@ CARD = "4242424242424242"
 ACCOUNTS: list[str] = []
 
 
-def close_account(card: str) -> None:
-    ACCOUNTS.remove(card)
+def close_account(call: Call) -> None:
+    ACCOUNTS.remove(call.args["card"])
 
 
 @compensable(undo=close_account)

@@ -12,11 +12,10 @@ from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
 from countermand import (
-    Execution,
+    Call,
     FrozenModel,
     Pending,
     SagaState,
-    StepContext,
     ToolRefused,
     Toolset,
     ToolUnavailable,
@@ -58,17 +57,19 @@ class Bank:
         self.pending_debit = False
         self._down_since: datetime | None = None
 
-        async def reverse(_call: StepContext, account: str, _result: Entry | None) -> UndoResult | Pending:
+        async def reverse(call: Call) -> UndoResult | Pending:
             now = activity.info().scheduled_time
             self._down_since = self._down_since or now
-            if account == "credit" and now - self._down_since < self.outage:
+            if call.args["account"] == "credit" and now - self._down_since < self.outage:
                 raise ToolUnavailable("down for customer Ada")
-            if account == "debit" and self.pending_debit:
+            if call.args["account"] == "debit" and self.pending_debit:
                 return Pending(reference="r1", deadline=timedelta(days=1))
-            self.reversed.append(account)
+            self.reversed.append(call.args["account"])
             return UndoResult(effective=True)
 
-        @compensable(undo=reverse, execution=Execution(undo_attempts=1))
+        @compensable(
+            undo=reverse,
+        )
         async def post(account: str) -> Entry:
             """Post an entry."""
             if account == "closed":
@@ -118,7 +119,7 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
     bank, probed = Bank(timedelta()), list[datetime]()
     called = asyncio.Event()
 
-    async def find() -> str | None:
+    async def find(_call: Call) -> str | None:
         if not called.is_set():
             # A probe without a key is also asked before the call, which is not made if that fails.
             return None

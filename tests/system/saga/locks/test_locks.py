@@ -10,7 +10,7 @@ import pytest
 from temporalio.client import Client
 from temporalio.worker import Replayer
 
-from countermand import FrozenModel, SagaState, ToolRefused, Toolset, compensable
+from countermand import Call, FrozenModel, SagaState, ToolRefused, Toolset, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.locks.service import LocksWorkflow, shard_of
@@ -41,13 +41,13 @@ class Text(FrozenModel):
     text: str
 
 
-async def restore_page(text: str, result: Text) -> None:
-    if text == "!":
+async def restore_page(call: Call[Text]) -> None:
+    if call.args["text"] == "!":
         raise ToolRefused("it stays")
-    pages[result.page] = result.text
+    pages[call.result.page] = call.result.text
 
 
-@compensable(undo=restore_page, locks="page:{page}")
+@compensable(undo=restore_page, locks="page:{args.page}")
 async def append_text(page: str, text: str) -> Text:
     before = Text(page=page, text=pages[page])
     pages[page] += text

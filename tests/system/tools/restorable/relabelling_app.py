@@ -9,7 +9,7 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage, BaseMessage
 from typing_extensions import override
 
-from countermand import Countermand, restorable
+from countermand import Call, Countermand, restorable
 from countermand.testing import OfflineModel
 from tests.support.servers.third_party import OWNER
 from tests.system.tools.restorable.sites import Gitea, example_of
@@ -17,9 +17,9 @@ from tests.system.tools.restorable.sites import Gitea, example_of
 REPOSITORY = "relabelled"
 
 
-def read_issue(number: int) -> dict[str, str] | None:
+def read_issue(call: Call) -> dict[str, str] | None:
     with psycopg.connect(os.environ["ISSUES_DATABASE"]) as database:
-        row = database.execute("SELECT title FROM issues WHERE number=%s", (number,)).fetchone()
+        row = database.execute("SELECT title FROM issues WHERE number=%s", (call.args["number"],)).fetchone()
     return {"title": row[0]} if row else None
 
 
@@ -28,7 +28,12 @@ def write_issue(number: int, value: dict[str, str]) -> None:
         database.execute("UPDATE issues SET title=%s WHERE number=%s", (value["title"], number))
 
 
-@restorable(read=read_issue, write=write_issue, fields=["title"])
+@restorable(
+    read=read_issue,
+    write=lambda call: write_issue(call.args["number"], call.value),
+    locks="number:{args.number}",
+    fields=["title"],
+)
 def retitle(number: int, title: str) -> str:
     """Change the title of an issue."""
     write_issue(number, {"title": title})

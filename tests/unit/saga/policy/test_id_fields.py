@@ -3,7 +3,7 @@
 import pytest
 from pydantic import BaseModel, Field
 
-from countermand import Trust, read_only
+from countermand import read_only
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.policy.ownership import foreign_id
 
@@ -24,7 +24,7 @@ async def look_up(refund: Refund) -> Payment:
 
 @pytest.mark.parametrize("field", ["reference", "source"])
 def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
-    declared = read_only(trust=Trust(argument_ids={"from": "account"}))(look_up)
+    declared = read_only(argument_ids={"from": "account"})(look_up)
 
     assert foreign_id(declared.declaration, {"refund": {field: "x"}}, [], [declared.declaration]) == f"{field} 'x'"
     assert (
@@ -51,4 +51,4 @@ def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
 
 def test_a_misspelled_argument_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
-        read_only(trust=Trust(argument_ids={"form": "account"}))(look_up)
+        read_only(argument_ids={"form": "account"})(look_up)

@@ -9,7 +9,7 @@ import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException, tool
 
-from countermand import Countermand, Failed, SagaRolledBack, SagaState, compensable, read_only
+from countermand import Call, Countermand, Failed, SagaRolledBack, SagaState, compensable, read_only
 from tests.support.own_graphs import GO, Desk
 
 
@@ -46,7 +46,7 @@ class Calendar:
             return "Done."
 
         book.handle_tool_error = book.handle_validation_error = True
-        declared = compensable(undo=lambda: None, refusals=[ToolException, lambda result: result != "Done."])(book)
+        declared = compensable(undo=lambda _: None, refusals=[ToolException, lambda call: call.result != "Done."])(book)
 
         @compensable(undo=undo_with(declared))
         def cancel(who: str) -> str:
@@ -99,13 +99,13 @@ def test_each_call_within_an_undo_has_its_own_key_which_a_retry_repeats(sagas: C
     postings: dict[str, int] = {}
     faults = [ConnectionResetError()]
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def credit(amount: int, idempotency_key: str) -> None:
         postings.setdefault(idempotency_key, amount)
 
-    def refund_in_halves(amount: int) -> None:
-        credit(amount // 2)
-        credit(amount // 2)
+    def refund_in_halves(call: Call) -> None:
+        credit(call.args["amount"] // 2)
+        credit(call.args["amount"] // 2)
         if faults:
             raise faults.pop()
 
@@ -125,7 +125,7 @@ def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
     def find_seat(seat: str) -> str | None:
         return seat if seat in seats else None
 
-    @compensable(undo=lambda seat: seats.remove(seat), probe=find_seat)  # noqa: PLW0108 - it names the argument
+    @compensable(undo=lambda call: seats.remove(call.args["seat"]), probe=find_seat)  # noqa: PLW0108 - it names the argument
     def take_seat(seat: str) -> str:
         seats.append(seat)
         raise TimeoutError

@@ -15,7 +15,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain_core.tools import tool
 
-from countermand import Countermand, Execution, Settings, ToolRefused, ToolUnavailable, read_only
+from countermand import Countermand, Settings, ToolRefused, ToolUnavailable, read_only
 from tests.support.own_graphs import GO, Desk, Scripted
 
 Run = Callable[[Any], Awaitable[Any]]
@@ -52,7 +52,7 @@ async def test_a_failed_read_is_retried_and_the_booking_stays(
 
 async def test_the_graph_gets_the_exception_of_the_last_attempt(sagas: Countermand, desk: Desk, run: Run) -> None:
     errors: list[Exception] = [OSError("first"), OSError("second"), OSError("third")]
-    weather = failing_read(errors, execution=Execution(max_attempts=2))
+    weather = failing_read(errors, max_attempts=2)
 
     with pytest.raises(OSError, match="second"):
         await run(sagas.wrap(desk.agent("book:flight", "weather:", tools=[weather])))
@@ -75,7 +75,7 @@ async def test_a_blocked_read_is_abandoned_at_its_timeout(
     released = threading.Event()
     answers = iter(["late", "in time"])
 
-    @read_only(execution=Execution(timeout=timedelta(seconds=1), on_failure=on_failure))
+    @read_only(timeout=timedelta(seconds=1), on_failure=on_failure)
     def search() -> str:
         answer = next(answers)
         if answer == "late":

@@ -17,8 +17,8 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
 from countermand import (
+    Call,
     Countermand,
-    Execution,
     Policy,
     SagaRolledBack,
     ToolRefused,
@@ -41,18 +41,18 @@ class Shop:
         self.events: list[str] = []
         self.held: set[str] = set()
 
-        def release(what: str) -> None:
-            self.held.discard(what)
+        def release(call: Call) -> None:
+            self.held.discard(call.args["what"])
 
         @compensable(undo=release)
         def pay(what: str) -> None:
             self._serve("pay", what)
 
-        @compensable(undo=release, execution=Execution(after=("pay",)))
+        @compensable(undo=release, after=("pay",))
         def ship(what: str) -> None:
             self._serve("ship", what)
 
-        @compensable(undo=release, execution=Execution(parallel=False))
+        @compensable(undo=release, parallel=False)
         def edit(what: str) -> None:
             self._serve("edit", what)
 

@@ -33,7 +33,7 @@ def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: D
 def test_only_a_declared_alternative_replaces_a_refused_call(
     sagas: Countermand, desk: Desk, calls: str, alternatives: list[str], booked: list[str]
 ) -> None:
-    @compensable(undo=desk.cancel, alternatives=alternatives)
+    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=alternatives)
     def rent(city: str, what: str) -> object:
         return {**desk.reserve(what), "city": city}
 
@@ -99,7 +99,7 @@ def test_a_commit_warns_only_of_a_refusal_that_nothing_has_replaced(
 
 def test_alternatives_name_arguments(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match=r"'item'.*what"):
-        compensable(undo=desk.cancel, alternatives=["item"])(desk.reserve)
+        compensable(undo=lambda call: desk.cancel(call.result), alternatives=["item"])(desk.reserve)
 
 
 @pytest.mark.parametrize(("last", "booked"), [("room", ["room", "seat"]), ("car", [])])

@@ -15,7 +15,6 @@ from langgraph.prebuilt import InjectedState
 from langgraph.types import Command
 
 from countermand import (
-    Cost,
     Countermand,
     Money,
     SagaReport,
@@ -28,7 +27,7 @@ from countermand import (
 )
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, asks, says
 
-PRICED = Cost(lambda: Money(amount=100, currency="eur"))
+PRICED = lambda: Money(amount=100, currency="eur")
 
 
 @pytest.mark.parametrize(
@@ -57,7 +56,7 @@ def test_the_first_write_corrects_a_refusal_that_its_model_has_read(
         """Look at something."""
         return what
 
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def insure(what: str) -> str:
         return what
 
@@ -145,7 +144,11 @@ def test_an_update_of_another_object_is_no_correction(
 ) -> None:
     seats = {"1A": {"name": ""}, "2B": {"name": ""}}
 
-    @restorable(read=lambda seat: seats[seat], write=lambda seat, value: seats[seat].update(value))
+    @restorable(
+        read=lambda call: seats[call.args["seat"]],
+        write=lambda call: seats[call.args["seat"]].update(call.value),
+        locks="seat:{args.seat}",
+    )
     def assign(seat: str, name: str) -> None:
         if name.islower():
             raise ToolRefused("capitalize the name")
@@ -161,7 +164,11 @@ def test_an_update_of_another_object_is_no_correction(
 def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Countermand) -> None:
     tables = {"Lovelace": {"time": "18:00"}}
 
-    @restorable(read=lambda guest: tables.get(guest), write=lambda guest, value: tables[guest].update(value))  # noqa: PLW0108 - it names the argument
+    @restorable(
+        read=lambda call: tables.get(call.args["guest"]),
+        write=lambda call: tables[call.args["guest"]].update(call.value),
+        locks="guest:{args.guest}",
+    )  # noqa: PLW0108 - it names the argument
     def move(guest: str, time: str) -> None:
         tables[guest]["time"] = time
 
@@ -183,7 +190,7 @@ def test_the_report_lists_a_call_that_has_replaced_invalid_arguments(sagas: Coun
 
 
 def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> None:
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def book(what: str, state: Annotated[dict[str, Any], InjectedState]) -> str:
         """Book it."""
         return f"booked {what} after {len(state['messages'])} messages"
@@ -199,12 +206,12 @@ def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> N
 def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
     made: list[str] = []
 
-    @compensable(undo=lambda: made.remove("order"))
+    @compensable(undo=lambda _: made.remove("order"))
     def order() -> dict[str, str]:
         made.append("order")
         return {"order_id": "o-17"}
 
-    @compensable(undo=lambda: made.remove("payment"), cost=PRICED)
+    @compensable(undo=lambda _: made.remove("payment"), price=PRICED)
     def pay(order_id: str) -> None:
         made.append(f"payment of {order_id}")
 

@@ -7,12 +7,12 @@ import pytest
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, Execution, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
 from tests.support.own_graphs import GO, THREAD, Desk
 
 
 def behind_gateway(sent: list[str]) -> Any:
-    @compensable(undo=lambda: None, probe=lambda: None, execution=Execution(max_attempts=1))
+    @compensable(undo=lambda _: None, probe=lambda _: None, max_attempts=1)
     def open_ticket(what: str) -> str:
         """Open a ticket."""
         sent.append(what)

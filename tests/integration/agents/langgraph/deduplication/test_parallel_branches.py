@@ -48,7 +48,7 @@ def test_a_branch_does_not_take_the_call_of_one_that_is_retried(sagas: Counterma
     ada_is_retried = threading.Event()
     bob_has_booked = threading.Event()
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def book_seat() -> dict[str, int]:
         """Book a seat."""
         return desk.reserve(passenger.get())
@@ -72,7 +72,7 @@ def test_a_branch_does_not_take_the_call_of_one_that_is_retried(sagas: Counterma
 
 
 def with_injected_argument(desk: Desk) -> Any:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     @tool
     def book_for(what: Annotated[str, InjectedToolArg]) -> dict[str, int]:
         """Book what the application injects."""

@@ -70,7 +70,7 @@ async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Counterm
 
 @pytest.mark.parametrize("where", ["tool", "static", "outer graph"])
 def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: str) -> None:
-    @compensable(undo=desk.cancel, interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
     def confirm(what: str) -> dict[str, int]:
         if where != "static":
             interrupt(what)

@@ -17,7 +17,7 @@ from langgraph.prebuilt import InjectedState, ToolNode
 from langgraph.types import Command
 from pydantic import BaseModel
 
-from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
+from countermand import Call, Countermand, CountermandError, SagaRolledBack, SagaState, compensable, irreversible
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted
 
@@ -30,7 +30,7 @@ class Shop(AgentState[None]):
 
 
 def checkout_at(desk: Desk, **options: Any) -> Any:
-    @compensable(undo=desk.cancel, **options)
+    @compensable(undo=lambda call: desk.cancel(call.key), **options)
     @tool
     def checkout(runtime: ToolRuntime[None, Shop]) -> dict[str, int]:
         """Order the cart."""
@@ -63,7 +63,9 @@ def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Des
 
     checkout = checkout_at(desk, approval="always")
     if function := {"state": whole, "field": part}.get(through):
-        checkout = compensable(undo=desk.cancel, approval="always")(tool("checkout", description="Order.")(function))
+        checkout = compensable(undo=lambda call: desk.cancel(call.key), approval="always")(
+            tool("checkout", description="Order.")(function)
+        )
 
     def ask_model(state: Shop) -> dict[str, object]:
         return {"messages": [Scripted(script=["checkout:"]).invoke(state["messages"])]}
@@ -138,10 +140,10 @@ def test_a_key_that_the_schema_leaves_out_is_filled(sagas: Countermand) -> None:
     class Meeting(BaseModel):
         what: str
 
-    def cancel(call_key: str) -> None:
-        meetings.pop(call_key, None)
+    def cancel(call: Call) -> None:
+        meetings.pop(call.key, None)
 
-    @compensable(undo=cancel)
+    @compensable(undo=cancel, undo_by="key")
     @tool(args_schema=Meeting)
     def schedule(what: str, idempotency_key: str = "") -> None:
         """Schedule a meeting."""
@@ -156,8 +158,8 @@ def test_a_key_that_the_schema_leaves_out_is_filled(sagas: Countermand) -> None:
 MEETINGS: list[str] = []
 
 
-def cancel_meeting(result: str) -> None:
-    MEETINGS.remove(result)
+def cancel_meeting(call: Call[str]) -> None:
+    MEETINGS.remove(call.result)
 
 
 @compensable(undo=cancel_meeting, alternatives=["what"])
@@ -197,4 +199,4 @@ def test_once_per_takes_no_value_with_several_spellings(kind: object) -> None:
     refund.__annotations__["value"] = kind
 
     with pytest.raises(ToolDeclarationError, match="once_per names 'value', whose equal values"):
-        irreversible(once_per=["value"])(refund)
+        irreversible(once_per="{args.value}")(refund)

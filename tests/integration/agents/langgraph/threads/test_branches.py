@@ -23,6 +23,7 @@ from langgraph.types import Command
 from typing_extensions import override
 
 from countermand import (
+    Call,
     Countermand,
     CountermandError,
     KeepOpenMiddleware,
@@ -39,9 +40,9 @@ released: list[str] = []
 mailed: list[str] = []
 
 
-def release(result: str) -> None:
-    held.remove(result)
-    released.append(result)
+def release(call: Call[str]) -> None:
+    held.remove(call.result)
+    released.append(call.result)
 
 
 @compensable(undo=release)
@@ -285,7 +286,10 @@ def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) 
 
 def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk) -> None:
     # Under xdist, a test runs within a module's code, so its tools are listed. With two, the name is then ambiguous.
-    book_locally, _ = (compensable(undo=desk.cancel)(tool("book_locally", description="-")(desk.reserve)) for _ in "12")
+    book_locally, _ = (
+        compensable(undo=lambda call: desk.cancel(call.result))(tool("book_locally", description="-")(desk.reserve))
+        for _ in "12"
+    )
     graph = desk.agent("book_locally:Rome", tools=[book_locally], checkpointer=InMemorySaver())
     agent = sagas.wrap(graph, on_fork="undo")
     agent.invoke(GO, THREAD)

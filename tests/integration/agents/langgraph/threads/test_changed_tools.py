@@ -22,6 +22,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
 from countermand import (
+    Call,
     Countermand,
     IncompatibleRelease,
     Limit,
@@ -62,8 +63,8 @@ class Shop:
             self.paid.append(what)
             return what
 
-        def refund(result: str) -> None:
-            self.paid.remove(result)
+        def refund(call: Call[str]) -> None:
+            self.paid.remove(call.result)
 
         pay.__name__ = name
         tool: Any = compensable(undo=refund, formerly=formerly)(pay)
@@ -148,8 +149,8 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
         shop.paid.append(item)
         return item
 
-    def refund(result: str) -> None:
-        shop.paid.remove(result)
+    def refund(call: Call[str]) -> None:
+        shop.paid.remove(call.result)
 
     def release(tool: Any) -> Any:
         def pay_and_ask(_state: object) -> None:
@@ -237,8 +238,8 @@ def priced_payment(shop: Shop, price: object) -> BaseTool:
         shop.paid.append(f"{what} {cents}")
         return what
 
-    def refund(result: str) -> None:
-        shop.paid.append(f"refund {result}")
+    def refund(call: Call[str]) -> None:
+        shop.paid.append(f"refund {call.result}")
 
     pay.__name__ = shop.old
     name_index._names.pop(shop.old, None)  # pyright: ignore[reportPrivateUsage]

@@ -24,7 +24,7 @@ from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 
 from countermand import (
-    Cost,
+    Call,
     Countermand,
     CountermandError,
     IdempotencyError,
@@ -158,8 +158,8 @@ def test_what_has_left_an_effect_is_not_tried_again(sagas: Countermand, desk: De
 parcels: list[str] = []
 
 
-def recall_parcel(result: str) -> None:
-    parcels.remove(result)
+def recall_parcel(call: Call[str]) -> None:
+    parcels.remove(call.result)
 
 
 @compensable(undo=recall_parcel)
@@ -241,7 +241,7 @@ def test_an_entrypoint_is_run_once(sagas: Countermand, desk: Desk) -> None:
 
 
 def test_the_limits_of_a_session_hold_for_runs_with_keys(sagas: Countermand) -> None:
-    desk = Desk(cost=Cost(lambda: Money(amount=60, currency="eur")))
+    desk = Desk(price=lambda: Money(amount=60, currency="eur"))
     policy = Policy(limits=Limits(session=Limit(money=Money(amount=100, currency="eur"))))
     graph = cast("Any", create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
     agent = sagas.wrap(graph, policy=policy)

@@ -62,7 +62,7 @@ def test_an_effect_that_only_a_retry_has_had_is_not_committed_unseen(sagas: Coun
     refusals = [ToolRefused("not yet")]
     attempts = count()
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def book(what: str) -> dict[str, int]:
         if refusals:
             raise refusals.pop()

@@ -13,7 +13,7 @@ from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand import Countermand, SagaReport, SagaRolledBack, compensable
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel, until
 from countermand.testing.harness import ToolInterceptor
 from countermand.testing.servers import DEADLINE
@@ -39,8 +39,8 @@ async def test_the_waiting_call_ends_without_a_second_effect_and_the_next_one_co
 ) -> None:
     rented: list[str] = []
 
-    def give_back(car: str) -> None:
-        rented.remove(car)
+    def give_back(call: Call) -> None:
+        rented.remove(call.args["car"])
 
     @compensable(undo=give_back)
     async def rent(car: str) -> str:
@@ -77,10 +77,10 @@ async def test_an_undo_whose_own_process_pool_is_broken_is_retried_and_stops_no_
     films: list[str] = []
     errors = [BrokenProcessPool("a child process was killed")]
 
-    def delete(film: str) -> None:
+    def delete(call: Call) -> None:
         if errors:
             raise errors.pop()
-        films.remove(film)
+        films.remove(call.args["film"])
 
     @compensable(undo=delete)
     def render(film: str) -> str:

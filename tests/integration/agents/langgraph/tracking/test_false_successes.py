@@ -50,7 +50,7 @@ def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Des
     def helper(what: str) -> None:
         before(what)
 
-    tools = [compensable(undo=desk.cancel)(code) for code in (before, within, loop, helper)]
+    tools = [compensable(undo=lambda call: desk.cancel(call.result))(code) for code in (before, within, loop, helper)]
     with pytest.raises(SagaRolledBack, match=r"interrupts_first.*needs_attention"):
         _run(sagas, desk.agent(f"{shape}:room", tools=tools, checkpointer=InMemorySaver()), "yes")
 
@@ -58,7 +58,7 @@ def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Des
 
 
 def test_a_probe_finds_the_effect_before_an_interrupt(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel, probe=lambda: {"number": 0} if desk.booked else None)
+    @compensable(undo=lambda call: desk.cancel(call.result), probe=lambda _: {"number": 0} if desk.booked else None)
     def hold(what: str) -> None:
         interrupt(desk.reserve(what))
 
@@ -72,18 +72,18 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
     def ask(what: str) -> str:
         return interrupt(f"Which {what.lower()}?")
 
-    @compensable(undo=desk.cancel, interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
     def choose(what: str) -> object:
         if not what:
             raise ToolException("name it")
         answer = ask(what)
         return desk.reserve(answer)
 
-    @compensable(undo=desk.cancel, interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
     def look_and_choose(what: str) -> object:
         return desk.reserve(interrupt(desk.made.count(what)))
 
-    @compensable(undo=desk.cancel, interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
     def add() -> object:
         return desk.reserve(interrupt("what else?"))
 
@@ -100,7 +100,7 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
 async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk) -> None:
     attempts: list[tuple[str, str]] = []
 
-    @compensable(undo=desk.cancel, interrupts_first=True)
+    @compensable(undo=lambda call: desk.cancel(call.result), interrupts_first=True)
     async def hold(what: str, idempotency_key: str) -> None:
         answer = interrupt(what)
         attempts.append((idempotency_key, answer))
@@ -126,7 +126,7 @@ async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk
 def test_a_success_settles_one_series_of_refusals(
     sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
 ) -> None:
-    @compensable(undo=desk.cancel, alternatives=["what"])
+    @compensable(undo=lambda call: desk.cancel(call.result), alternatives=["what"])
     def rent(what: str) -> object:
         return desk.reserve(what.replace("van", "car"))
 
@@ -235,7 +235,7 @@ def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, 
 def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
     async def reserve() -> None: ...
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def hold() -> object:
         return reserve()
 
@@ -244,7 +244,7 @@ def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
 
 
 def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def hold() -> object:
         try:
             return httpx.Response(504, text="<html>").json()
@@ -257,7 +257,7 @@ def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) ->
 
 def test_a_method_is_declared_on_its_object(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match="on an instance"):
-        compensable(undo=desk.cancel)(Desk.reserve)
+        compensable(undo=lambda call: desk.cancel(call.result))(Desk.reserve)
 
 
 def _eve(_runtime: object) -> Principal:

@@ -111,7 +111,7 @@ _FAILURES = [
 )
 def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: Desk, failure: object) -> None:
     answers = [None, failure]
-    book = compensable(undo=lambda result: answers.pop() or desk.cancel(result))(desk.reserve)
+    book = compensable(undo=lambda call: answers.pop() or desk.cancel(call.result))(desk.reserve)
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
         raise LookupError(book("seat"))
@@ -122,7 +122,7 @@ def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("failure", _FAILURES)
 def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk, failure: object) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def hold(what: str) -> object:
         return desk.reserve(what) and failure
 
@@ -135,7 +135,7 @@ def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk
 def test_a_probe_that_returns_an_error_has_found_nothing(sagas: Countermand, desk: Desk) -> None:
     answers = [{"error": "try later"}]
 
-    @compensable(undo=desk.cancel, probe=lambda: answers.pop() if answers else None)
+    @compensable(undo=lambda call: desk.cancel(call.result), probe=lambda _: answers.pop() if answers else None)
     def hold(idempotency_key: str) -> object:
         return desk.reserve("lost" if answers and idempotency_key else "seat")
 
@@ -146,7 +146,7 @@ def test_a_probe_that_returns_an_error_has_found_nothing(sagas: Countermand, des
 
 
 def test_a_result_that_repeats_an_argument_is_no_error(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def open_ticket(error: str) -> object:
         return {**desk.reserve("ticket"), "error": error, "errors": []}
 
@@ -216,7 +216,7 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
         desk.cancel({"number": number})
 
     lenient = StructuredTool.from_function(cancel, description="Cancel.", handle_tool_error=True)
-    book = compensable(undo=lambda result: getattr(lenient, method)(input=result))(desk.reserve)
+    book = compensable(undo=lambda call: getattr(lenient, method)(input=call.result))(desk.reserve)
     assert lenient.invoke({"number": 0}) == "Error: down"
 
     with pytest.raises(SagaRolledBack), sagas.transaction():
@@ -227,7 +227,7 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
 
 @pytest.mark.parametrize(("asked", "answered"), [("paid", "error"), ("paid", "declined"), ("failed", "failed")])
 def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Countermand, asked: str, answered: str) -> None:
-    @compensable(undo=lambda result: result)
+    @compensable(undo=lambda call: call.result)
     def set_status(status: str) -> object:
         return {"asked": status, "status": answered}
 
@@ -239,7 +239,7 @@ def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Counterman
 
 
 def test_an_undo_may_return_the_record_that_it_has_removed(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda result: desk.cancel(result) or result)
+    @compensable(undo=lambda call: desk.cancel(call.result) or call.result)
     def open_ticket(error: str) -> object:
         return {**desk.reserve("ticket"), "error": error}
 

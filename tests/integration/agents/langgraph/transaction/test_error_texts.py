@@ -13,8 +13,8 @@ from langchain_core.tools import ToolException
 from langgraph.graph import MessagesState
 
 from countermand import (
+    Call,
     Countermand,
-    Guarantees,
     Principal,
     SagaRolledBack,
     ToolRefused,
@@ -35,7 +35,7 @@ INTERNAL = "table customers is locked"
 KEY = "sk-live_" + "0" * 24
 
 
-def fail_to_release() -> None:
+def fail_to_release(_call: Call) -> None:
     raise ToolRefused(INTERNAL)
 
 
@@ -45,7 +45,7 @@ def hold_seat() -> str:
     return "held"
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 def crash_booking() -> str:
     """Book a seat."""
     raise RuntimeError(INTERNAL)
@@ -106,7 +106,7 @@ async def test_a_chats_model_does_not_read_an_exception(sagas: Countermand) -> N
     assert (told.status, INTERNAL in told.text) == ("error", False)
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 def refuse_booking() -> str:
     """Book a seat."""
     raise ToolRefused(f"invalid key {KEY} or {os.environ['SHOP_TOKEN']}")
@@ -124,7 +124,7 @@ def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, m
 
 
 def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Countermand) -> None:
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def add_bag(card_id: str) -> dict[str, object]:
         return {"paid_with": card_id, "other_cards": [{"card_id": "card_2"}]}
 
@@ -138,7 +138,10 @@ def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Counterm
 
 
 def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
-    @compensable(undo=lambda call_key: None, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))  # noqa: ARG005
+    @compensable(
+        undo=lambda _: None,
+        undo_by="fenced_key",
+    )  # noqa: ARG005
     def book(what: str, idempotency_key: str) -> str:
         if what == "yacht":
             raise ToolException("sold out")
@@ -157,7 +160,7 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
 ) -> None:
     errors = [KeyError("second"), KeyError("first")]
 
-    def cancel() -> None:
+    def cancel(_call: Call) -> None:
         if errors:
             raise errors.pop()
 
@@ -178,7 +181,7 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
 def test_the_log_of_a_call_in_doubt_names_its_saga_and_blames_no_undo(
     sagas: Countermand, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @compensable(undo=lambda result: result)
+    @compensable(undo=lambda call: call.result)
     def charter() -> str:
         raise ValueError("no such\nyacht")
 
@@ -192,7 +195,7 @@ def test_the_log_of_a_call_in_doubt_names_its_saga_and_blames_no_undo(
 
 
 def test_the_text_of_a_rollback_has_no_names_of_classes(sagas: Countermand) -> None:
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def rent() -> str:
         raise ToolRefused("no cars left")
 
@@ -203,7 +206,7 @@ def test_the_text_of_a_rollback_has_no_names_of_classes(sagas: Countermand) -> N
 
 
 def test_an_approver_does_not_read_the_made_up_name_of_a_lambda() -> None:
-    @compensable(undo=lambda: None)
+    @compensable(undo=lambda _: None)
     def pay() -> None: ...
 
     assert describe_undo(pay.declaration) == "it can be undone"

@@ -16,8 +16,6 @@ from langgraph.types import RetryPolicy
 
 from countermand import (
     Countermand,
-    Execution,
-    Guarantees,
     SagaRolledBack,
     ToolRefused,
     abort_transaction,
@@ -126,9 +124,9 @@ def test_a_provider_that_does_not_answer_undoes_only_its_own_call(sagas: Counter
     rooms: set[str] = set()
 
     @compensable(
-        undo=lambda call_key: rooms.discard(call_key),  # noqa: PLW0108 - matched by name
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        execution=Execution(max_attempts=3),
+        undo=lambda call: rooms.discard(call.key),
+        undo_by="fenced_key",  # noqa: PLW0108 - matched by name
+        max_attempts=3,
     )
     def stay(what: str, idempotency_key: str) -> str:
         rooms.add(idempotency_key)

@@ -37,7 +37,7 @@ class Bank:
         self.answer: object = None
         self.log: list[str] = []
 
-        @compensable(undo=self.recall, probe=lambda: self.answer)
+        @compensable(undo=lambda call: self.recall(call.reference), undo_by="reference", probe=lambda _: self.answer)
         def pay(what: str) -> dict[str, int] | Pending:
             self.log.append(f"pay {what}")
             return Pending(
@@ -173,7 +173,7 @@ async def test_silence_rolls_back_and_the_thread_learns_it(sagas: Countermand, d
 
 
 async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=lambda: Pending(reference="r1", deadline=timedelta(days=1)))
+    @compensable(undo=lambda _: Pending(reference="r1", deadline=timedelta(days=1)))
     def charge(what: str) -> str:
         return what
 

@@ -15,8 +15,8 @@ from langgraph.prebuilt import ToolNode
 from temporalio.client import Client
 
 from countermand import (
+    Call,
     Countermand,
-    Execution,
     Limit,
     Limits,
     Money,
@@ -103,7 +103,7 @@ async def test_a_block_does_not_commit_a_stream_that_it_left(sagas: Countermand,
 
 
 async def test_a_cancel_during_a_call_undoes_that_call_too(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     async def slow(what: str) -> dict[str, int]:
         run.cancel()
         for _ in range(100):
@@ -120,7 +120,7 @@ async def test_a_cancel_during_a_call_undoes_that_call_too(sagas: Countermand, d
 async def test_a_thread_that_books_after_its_timeout_is_undone(sagas: Countermand, desk: Desk) -> None:
     given_up = threading.Event()
 
-    @compensable(undo=desk.cancel, execution=Execution(timeout=timedelta(seconds=1)))
+    @compensable(undo=lambda call: desk.cancel(call.result), timeout=timedelta(seconds=1))
     def late(what: str) -> dict[str, int]:
         given_up.wait()
         return desk.reserve(what)
@@ -222,10 +222,10 @@ def test_a_tool_without_a_cost_does_not_slip_under_a_limit(sagas: Countermand, d
 async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Countermand) -> None:
     held: set[object] = set()
 
-    async def release(call_key: str, principal: Principal, seats: int) -> None:
-        held.remove((call_key, principal.user, seats))
+    async def release(call: Call) -> None:
+        held.remove((call.key, call.principal.user, call.args["seats"]))
 
-    @compensable(undo=release)
+    @compensable(undo=release, undo_by="key")
     def hold(idempotency_key: str, seats: int = 2) -> None:
         held.add((idempotency_key, "ada", seats))
 
@@ -240,7 +240,7 @@ async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Count
 async def test_an_async_undo_runs_on_the_loop_of_its_client(sagas: Countermand) -> None:
     loops: list[object] = []
 
-    async def connect() -> None:
+    async def connect(_call: Call) -> None:
         loops.append(asyncio.get_running_loop())
 
     with pytest.raises(SagaRolledBack):
@@ -252,6 +252,6 @@ async def test_an_async_undo_runs_on_the_loop_of_its_client(sagas: Countermand) 
 
 def test_an_undo_that_returns_a_failure_has_not_undone(sagas: Countermand, desk: Desk) -> None:
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
-        raise LookupError(compensable(undo=lambda: False)(desk.reserve)("seat"))
+        raise LookupError(compensable(undo=lambda _: False)(desk.reserve)("seat"))
 
     assert raised.value.report.state is SagaState.NEEDS_ATTENTION
