@@ -35,7 +35,7 @@ from countermand.saga.policy.taint import SourcedText, passages_of, said_by_user
 from countermand.tools import name_index
 
 _UNDECLARED = ToolDescriptor(
-    options={"name": "", "effect": "read", "trust": {"trusted_fields": []}}, functions=(), undo=""
+    options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
 ).as_tool()
 """Stands in for a tool that is not declared: a read without any trusted field."""
 
