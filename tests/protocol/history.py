@@ -371,6 +371,6 @@ def _undo_of(step: RecordedStep) -> CompensationStatus:
 def _kind(tool: ToolSpec) -> Tool:
     if tool.effect is EffectKind.IRREVERSIBLE:
         return "irreversible"
-    if tool.on_failure == "continue":
+    if not tool.fails_saga:
         return "optional"
     return "fenced" if tool.fenced else "unfenced"

@@ -54,16 +54,14 @@ AGENCY = Agency()
 
 
 def cancel(call: Call[str]) -> None:
-    if call.args["item"] == AGENCY.refuses_to_cancel:
-        raise ToolRefused(f"the {call.args['item']} can't be cancelled today")
+    item = call.args["item"]
+    if item == AGENCY.refuses_to_cancel:
+        raise ToolRefused(f"the {item} can't be cancelled today")
     AGENCY.bookings.pop(call.key, None)
-    AGENCY.cancellations.append(Cancellation(call.args["item"], call.result, call.key, call.undo_key))
+    AGENCY.cancellations.append(Cancellation(item, call.result_or_none, call.key, call.undo_key))
 
 
-@compensable(
-    undo=cancel,
-    undo_by="fenced_key",
-)
+@compensable(undo=cancel, undo_by="fenced_key")
 @tool
 def book(item: str, idempotency_key: str) -> str:
     """Book anything but a car."""

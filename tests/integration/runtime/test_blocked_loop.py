@@ -29,11 +29,7 @@ async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
         await unblocked.wait()
         return FrozenModel()
 
-    @compensable(
-        undo=undo,
-        undo_by="fenced_key",
-        idempotent=True,
-    ).on_worker
+    @compensable(undo=undo, undo_by="fenced_key", idempotent=True).on_worker
     async def legacy_sdk(call: StepContext) -> FrozenModel:
         """Call a blocking library."""
         attempts.append(call.attempt)

@@ -46,17 +46,7 @@ async def refund_payout(call: Call) -> UndoResult:
 async def _find(call: Call) -> ProbeResult[Paid]:
     if call.key not in PAYMENTS:
         return ProbeResult(ProbeAnswer.NOT_LANDED)
-    return ProbeResult(
-        ProbeAnswer.LANDED,
-        _paid(
-            Pay(
-                account=call.args["account"],
-                amount=call.args["amount"],
-                currency=call.args["currency"],
-                note=call.args["note"],
-            )
-        ),
-    )
+    return ProbeResult(ProbeAnswer.LANDED, _paid(Pay(**call.args)))
 
 
 async def _price(call: Call) -> Money:

@@ -64,17 +64,16 @@ STORE = Store()
 
 async def drop_bulk(call: Call[Stored]) -> UndoResult:
     """Delete what was stored."""
-    if call.args["bulk"].stuck and call.step.saga_id not in STORE.back:
-        raise ToolUnavailable("e" * call.args["bulk"].undo_error)
+    bulk = call.args["bulk"]
+    result = call.result_or_none
+    if bulk.stuck and call.step.saga_id not in STORE.back:
+        raise ToolUnavailable("e" * bulk.undo_error)
     STORE.tombstones.add(call.key)
     had = STORE.standing.pop(call.key, None)
     if had is not None:
         STORE.undo_order.append(call.key)
-        STORE.undone_with[call.key] = (
-            len(call.args["body"]),
-            None if call.result_or_none is None else len(call.result.body),
-        )
-    return UndoResult(effective=had is not None, detail="d" * call.args["bulk"].detail)
+        STORE.undone_with[call.key] = (len(call.args["body"]), None if result is None else len(result.body))
+    return UndoResult(effective=had is not None, detail="d" * bulk.detail)
 
 
 async def find_bulk(call: Call) -> ProbeResult[Stored]:

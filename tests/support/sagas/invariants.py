@@ -61,7 +61,7 @@ class Judge:
         done, undone = self.rows("do"), self.rows("undo")
         unordered = {self._no(key) for key in self.unordered}
         for no, undo in undone.items():
-            if self.tool(no).on_failure == "continue" or self.tool(no).independent_undo or no in unordered:
+            if not self.tool(no).fails_saga or self.tool(no).independent_undo or no in unordered:
                 continue
             later = {
                 other
@@ -110,6 +110,6 @@ def _expected(script: Script, tools: Toolset) -> set[int]:
         for name, _ in action.steps:
             steps.append(name)
             tool = tools[name]
-            if tool.effect is not EffectKind.READ and tool.on_failure == "rollback":
+            if tool.effect is not EffectKind.READ and tool.fails_saga:
                 kept.add(len(steps))
     return kept

@@ -44,12 +44,12 @@ def _book(path: str) -> str:
     return path
 
 
-def _find(what: str, call_key: str) -> str | None:
-    return next(map(str, Path(what).parent.glob(f"*.{call_key}.*")), None)
+def _find(call: Call) -> str | None:
+    return next(map(str, Path(call.args["what"]).parent.glob(f"*.{call.key}.*")), None)
 
 
 def _cancel(call: Call) -> None:
-    if booking := _find(call.args["what"], call.key):
+    if booking := _find(call):
         Path(booking).unlink()
 
 
@@ -59,12 +59,7 @@ def keyed(what: str, idempotency_key: str) -> str:
     return _book(f"{what}.{idempotency_key}.once")
 
 
-@compensable(
-    undo=_cancel,
-    probe=lambda call: _find(call.args["what"], call.key),
-    probe_by="key",
-    late_calls_within=timedelta(seconds=2),
-)
+@compensable(undo=_cancel, probe=_find, probe_by="key", late_calls_within=timedelta(seconds=2))
 def probed(what: str, call: StepContext) -> str:
     """Book each time."""
     return _book(f"{what}.{call.key}.{uuid.uuid4().hex}")

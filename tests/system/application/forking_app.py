@@ -16,9 +16,7 @@ def _cancel(call: Call) -> None:
     Path(call.args["folder"], TENANT.get()).unlink(missing_ok=True)
 
 
-@compensable(
-    undo=_cancel,
-)
+@compensable(undo=_cancel)
 def book_for_tenant(folder: str) -> None:
     Path(folder, TENANT.get()).touch()
 

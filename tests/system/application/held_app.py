@@ -70,11 +70,9 @@ def book_approved(order: str, what: str, idempotency_key: str) -> str:
 
 
 def _find(call: Call) -> str | None:
-    return (
-        call.args["what"]
-        if any(Path(call.args["order"].split(maxsplit=1)[0]).glob(f"{call.args['what']}.*.booked"))
-        else None
-    )
+    folder = Path(call.args["order"].split(maxsplit=1)[0])
+    what = call.args["what"]
+    return what if any(folder.glob(f"{what}.*.booked")) else None
 
 
 @compensable(undo=cancel, probe=_find, late_calls_within=timedelta(seconds=10))

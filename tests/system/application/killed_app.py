@@ -51,8 +51,8 @@ def _book(what: str, key: str, number: str) -> str:
     return f"{what}.{key}.{number}.booked"
 
 
-def _find(what: str, call_key: str) -> str | None:
-    return next(map(str, Path(what).parent.glob(f"*.{call_key}.*.booked")), None)
+def _find(call: Call) -> str | None:
+    return next(map(str, Path(call.args["what"]).parent.glob(f"*.{call.key}.*.booked")), None)
 
 
 def _cancel(result: str) -> None:
@@ -61,7 +61,7 @@ def _cancel(result: str) -> None:
 
 
 def _cancel_by_key(call: Call) -> None:
-    if booking := _find(call.args["what"], call.key):
+    if booking := _find(call):
         _cancel(booking)
 
 
@@ -70,12 +70,7 @@ def bare(what: str) -> str:
     return _book(what, "", uuid.uuid4().hex)
 
 
-@compensable(
-    undo=lambda call: _cancel(call.result),
-    probe=lambda call: _find(call.args["what"], call.key),
-    probe_by="key",
-    late_calls_within=NO_DELAY,
-)
+@compensable(undo=lambda call: _cancel(call.result), probe=_find, probe_by="key", late_calls_within=NO_DELAY)
 def probed(what: str, call: StepContext) -> str:
     return _book(what, call.key, uuid.uuid4().hex)
 

@@ -19,12 +19,11 @@ from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
 
-from countermand import Call, Countermand, CountermandError, Execution, ToolUnavailable, compensable
+from countermand import Call, Countermand, CountermandError, ToolUnavailable, compensable
 
 RELEASE = os.environ.get("RELEASE", "old")
 BOOKED = Path("booked")
 OUTAGE = Path("outage")
-OPTIONS: dict[str, Any] = {"execution": Execution(undo_attempts=1)}
 
 has_flight = threading.Event()
 
@@ -50,7 +49,7 @@ def check_out(call: Call[str]) -> None:
 
 if RELEASE == "renamed tool":
 
-    @compensable(undo=cancel, formerly="book_flight", once_per="{args.item}", **OPTIONS)
+    @compensable(undo=cancel, formerly="book_flight", once_per="{args.item}")
     def reserve_seat(item: str) -> str:
         """Book a flight."""
         return _make(item)
@@ -60,7 +59,7 @@ elif RELEASE == "removed tool":
     fly = _make
 elif RELEASE == "changed argument":
 
-    @compensable(undo=cancel, **OPTIONS)
+    @compensable(undo=cancel)
     def book_flight(flight_number: str) -> str:  # pyright: ignore[reportRedeclaration]
         """Book a flight."""
         return _make(flight_number)
@@ -68,7 +67,7 @@ elif RELEASE == "changed argument":
     fly = book_flight
 else:
 
-    @compensable(undo=cancel, once_per="{args.item}", **OPTIONS)
+    @compensable(undo=cancel, once_per="{args.item}")
     def book_flight(item: str) -> str:
         """Book a flight."""
         return _make(item)

@@ -10,17 +10,17 @@ from pathlib import Path
 
 from langgraph.func import entrypoint
 
-from countermand import Countermand, Execution, Monitoring, compensable
+from countermand import Countermand, compensable
 from countermand.tools import ListedEffect
 
 async def stray_booking():
     return [ListedEffect(key="by-hand", kind="booking", id="b1")]
 
-@compensable(undo=lambda what: Path(what).unlink(), monitoring=Monitoring(list_effects=stray_booking))
+@compensable(undo=lambda call: Path(call.args["what"]).unlink(), list_effects=stray_booking)
 def book(what: str) -> None:
     Path(what).touch()
 
-@compensable(undo=lambda: None, execution=Execution(provider="insurer"))
+@compensable(undo=lambda _: None, provider="insurer")
 def insure() -> None: ...
 
 sagas = Countermand(book, insure)

@@ -38,22 +38,22 @@ class Receipt:
     def to_dict(self):
         return {"count": 5}
 
-@compensable(undo=lambda qty: add(qty))
+@compensable(undo=lambda call: add(call.args["qty"]))
 def by_argument(qty: int = 1) -> None:
     add(-qty)
 
-@compensable(undo=lambda result: add(result.units))
+@compensable(undo=lambda call: add(call.result.units))
 def by_result(amount: int) -> Hold:
     add(-amount)
     return Hold(amount)
 
-@compensable(undo=lambda result: add(result.count))
+@compensable(undo=lambda call: add(call.result.count))
 def by_object(amount: int):
     add(-amount)
     return Receipt()
 
 def startup_tool(change):
-    @compensable(undo=lambda amount: change(amount))
+    @compensable(undo=lambda call: change(call.args["amount"]))
     def take(amount: int) -> None:
         change(-amount)
     return take
@@ -84,7 +84,7 @@ def main(command, *arguments):
                 os._exit(0)
         main("idle")
     elif command == "stall":
-        @compensable(undo=lambda: add(1))
+        @compensable(undo=lambda _: add(1))
         def compute():
             add(-1)
             ctypes.PyDLL(None).sleep(12)  # PyDLL keeps the GIL.
@@ -199,7 +199,7 @@ def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -
 def test_a_tool_that_a_factory_has_made_in_a_script_is_revoked(shop: Shop) -> None:
     factory = """
 def tool_for(change):
-    @compensable(undo=lambda amount: change(amount))
+    @compensable(undo=lambda call: change(call.args["amount"]))
     def from_factory(amount: int) -> None:
         change(-amount)
     return from_factory

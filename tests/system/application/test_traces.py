@@ -27,7 +27,7 @@ def search(item: str) -> str:
     return "a secret offer"
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 @tool
 def book(item: str) -> str:
     "Book."

@@ -21,10 +21,8 @@ LEASE = timedelta(seconds=6)
 
 
 def _find(call: Call) -> str | None:
-    return next(
-        map(str, Path(call.args["what"]).parent.glob(f"{Path(call.args['what']).name}.{_file_name(call.key)}.*.made")),
-        None,
-    )
+    path = Path(call.args["what"])
+    return next(map(str, path.parent.glob(f"{path.name}.{_file_name(call.key)}.*.made")), None)
 
 
 def _file_name(key: str) -> str:

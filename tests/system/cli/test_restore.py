@@ -17,17 +17,13 @@ from tests.support.commands import Commands
 APP = '''
 from datetime import timedelta
 from pathlib import Path
-from countermand import Countermand, Guarantees, Monitoring, compensable
+from countermand import Countermand, compensable
 from countermand.tools import ListedEffect
 
 async def booked():
     return [ListedEffect(key=file.read_text(), kind="booking", id=file.name) for file in Path("booked").iterdir()]
 
-@compensable(
-    undo=lambda result: Path("booked", result).unlink(missing_ok=True),
-    guarantees=Guarantees(idempotent=True),
-    monitoring=Monitoring(list_effects=booked),
-)
+@compensable(undo=lambda call: Path("booked", call.result).unlink(missing_ok=True), list_effects=booked)
 def book(item: str, idempotency_key: str) -> str:
     """Book an item."""
     Path("booked", item).write_text(idempotency_key)

@@ -52,7 +52,7 @@ async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[o
 
 
 async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
-    desk = Desk(price=lambda: Money(amount=100, currency="eur"))
+    desk = Desk(price=lambda _: Money(amount=100, currency="eur"))
     principal = Principal(tenant=f"burst-{time.time_ns()}")
     policy = Policy(limits=Limits(day=Limit(count=25)))
 
@@ -81,7 +81,7 @@ async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves
 @pytest.mark.nightly
 async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: Countermand) -> None:
     """The sagas have a lock already, so all of them wait in the lock's table. The last one waits for 7 seconds."""
-    own = Desk(locks="basket:{what}")
+    own = Desk(locks="basket:{args.what}")
     desk = Desk()
 
     @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock", lock_timeout=timedelta(seconds=5))
@@ -204,7 +204,7 @@ async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_o
 
 
 async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
-    hanging, priced = Desk(), Desk(price=lambda: Money(amount=100, currency="eur"))
+    hanging, priced = Desk(), Desk(price=lambda _: Money(amount=100, currency="eur"))
     all_hang = threading.Barrier(MORE_THAN_A_LOOPS_THREADS + 1)
     recovered = threading.Event()
 

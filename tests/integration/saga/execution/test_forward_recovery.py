@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import httpx
 import pytest
@@ -18,8 +18,8 @@ from langchain.agents.middleware import ModelRetryMiddleware, ToolRetryMiddlewar
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
+    Call,
     Countermand,
-    Guarantees,
     SagaReport,
     SagaRolledBack,
     SagaState,
@@ -104,14 +104,7 @@ def test_a_key_outlasts_more_than_three_failures(sagas: Countermand, api: FlakyA
 def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand) -> None:
     requests: list[str] = []
 
-    def undo(call_key: str) -> None:
-        del call_key
-
-    @compensable(
-        undo=lambda call: undo(call.key),
-        undo_by="fenced_key",
-        idempotent=True,
-    )
+    @compensable(undo=lambda _: None, undo_by="fenced_key", idempotent=True)
     def overloaded(what: str) -> str:
         """Ask for a retry at once."""
         requests.append(what)
@@ -124,33 +117,40 @@ def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand
     assert 3 <= len(requests) <= 5
 
 
+def busy_if_turned_away(call: Call) -> Literal["busy"] | None:
+    is_turned_away = isinstance(call.error, httpx.ConnectError) or call.error.response.status_code == 429
+    return "busy" if is_turned_away else None
+
+
 @pytest.mark.parametrize("fault", ["refused", "429"])
-def test_a_single_write_that_was_turned_away_needs_no_probe(
+def test_a_call_that_is_classified_as_busy_needs_no_probe(
     sagas: Countermand, api: FlakyApi, fault: RequestFault
 ) -> None:
     api.faults["a"] = [fault]
 
-    state = state_after(sagas, agent_with(api.tool("nothing", Guarantees(single_write=True)), "a"))
+    state = state_after(sagas, agent_with(api.tool("nothing", window=None, classify=busy_if_turned_away), "a"))
 
     first, second = api.requests["a"]
     assert (state, api.drain()) == (SagaState.COMMITTED, {"a": 1})
     assert fault != "429" or second - first >= 1, "Retry-After was ignored"
 
 
-@pytest.mark.parametrize(("fault", "single_write"), [("refused", False), ("503 after", True), ("late", True)])
+@pytest.mark.parametrize(
+    ("fault", "classify"), [("refused", None), ("503 after", busy_if_turned_away), ("late", busy_if_turned_away)]
+)
 def test_a_call_that_nothing_can_look_up_is_never_resent(
-    sagas: Countermand, api: FlakyApi, fault: RequestFault, single_write: bool
+    sagas: Countermand, api: FlakyApi, fault: RequestFault, classify: object
 ) -> None:
     api.faults["a"] = [fault]
 
-    state = state_after(sagas, agent_with(api.tool("nothing", Guarantees(single_write=single_write)), "a"))
+    state = state_after(sagas, agent_with(api.tool("nothing", window=None, classify=classify), "a"))
 
     assert (state, len(api.requests["a"])) == (SagaState.NEEDS_ATTENTION, 1)
 
 
 def test_a_refused_connection_is_resent_without_a_declared_window(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["b"] = ["refused"]
-    agent = agent_with(api.tool("probe", Guarantees()), "a", "b", middleware=[ToolRetryMiddleware(initial_delay=0)])
+    agent = agent_with(api.tool("probe", window=None), "a", "b", middleware=[ToolRetryMiddleware(initial_delay=0)])
 
     events: list[Any] = [*sagas.wrap(agent, progress=True).stream(GO, stream_mode="custom")]
 
@@ -175,7 +175,7 @@ def test_a_call_is_not_resent_outside_its_bounds(
     api.faults["b"] = [fault]
 
     with pytest.raises(SagaRolledBack) as raised:
-        impatient.wrap(agent_with(api.tool(kind, Guarantees()), "b")).invoke(GO)
+        impatient.wrap(agent_with(api.tool(kind, window=None), "b")).invoke(GO)
 
     assert [residual.status for residual in raised.value.report.residuals] == ["watching"]
     assert (api.drain(), len(api.requests["b"])) == ({}, 1)
@@ -215,7 +215,7 @@ def test_a_refusal_after_the_window_reaches_the_model(sagas: Countermand, api: F
 
 def test_a_model_learns_that_a_call_without_a_result_has_succeeded(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["a"] = ["answer lost"]
-    tool = api.tool("probe", probe=lambda what: api.get(what) == "new")
+    tool = api.tool("probe", probe=lambda call: api.get(call.args["what"]) == "new")
 
     result = sagas.wrap(agent_with(tool, "a")).invoke(GO)
 
@@ -225,7 +225,7 @@ def test_a_model_learns_that_a_call_without_a_result_has_succeeded(sagas: Counte
 
 def test_code_that_needs_a_lost_result_gets_no_made_up_one(sagas: Countermand, api: FlakyApi) -> None:
     api.faults["a"] = ["answer lost"]
-    tool = api.tool("probe", probe=lambda what: api.get(what) == "new")
+    tool = api.tool("probe", probe=lambda call: api.get(call.args["what"]) == "new")
 
     with pytest.raises(SagaRolledBack, match="its result was lost"), sagas.transaction():
         tool("a")
@@ -237,12 +237,13 @@ def test_a_half_landed_update_is_completed_and_a_deletion_is_found(sagas: Counte
     issues = {"1": {"title": "a", "body": "x"}, "2": {"title": "b", "body": "y"}}
     before = {number: dict(issue) for number, issue in issues.items()}
     access: Any = {
-        "read": lambda number: issues.get(number),  # noqa: PLW0108 - matched by name
-        "write": lambda number, value: issues.setdefault(number, {}).update(value),
-        "guarantees": WINDOW,
+        "read": lambda call: issues.get(call.args["number"]),
+        "write": lambda call: issues.setdefault(call.args["number"], {}).update(call.value),
+        "locks": "half-landed:{args.number}",
+        "late_calls_within": WINDOW,
     }
 
-    @restorable(**access)
+    @restorable(**access, sets=lambda call: {"title": call.args["title"], "body": call.args["body"]})
     def edit(number: str, title: str, body: str) -> dict[str, str]:
         is_first_attempt = issues[number]["title"] != title
         issues[number]["title"] = title
@@ -283,7 +284,7 @@ def test_reads_outlast_an_outage_too(sagas: Countermand, api: FlakyApi) -> None:
 async def test_a_retry_overtakes_an_attempt_that_hangs(sagas: Countermand) -> None:
     keys: list[str] = []
 
-    @compensable(undo=lambda _: None, undo_by="key", timeout=timedelta(seconds=0.5))  # noqa: ARG005
+    @compensable(undo=lambda _: None, undo_by="key", timeout=timedelta(seconds=0.5))
     async def charge(what: str, idempotency_key: str) -> str:
         """Charge a card."""
         keys.append(idempotency_key)
@@ -300,7 +301,10 @@ async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Counte
     tickets: list[str] = []
 
     @compensable(
-        undo=tickets.clear, probe=lambda _: bool(tickets), late_calls_within=WINDOW, timeout=timedelta(seconds=0.5)
+        undo=lambda _: tickets.clear(),
+        probe=lambda _: bool(tickets),
+        late_calls_within=WINDOW,
+        timeout=timedelta(seconds=0.5),
     )
     async def file_ticket(what: str, call: StepContext) -> str:
         """File a ticket."""
@@ -323,7 +327,7 @@ async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand
 
     # The shared application would outlive the provider, and its exit would wait for a probe that can't succeed.
     async with Countermand(name="patient", settings=settings) as patient:
-        agent = patient.wrap(agent_with(api.tool("probe", Guarantees()), "a", "b"))
+        agent = patient.wrap(agent_with(api.tool("probe", window=None), "a", "b"))
         run = asyncio.create_task(agent.ainvoke(GO))
         await until(has_failed)
         run.cancel()
@@ -384,7 +388,7 @@ async def test_an_attempt_that_returns_another_result_than_its_probe_is_reported
 def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: Countermand) -> None:
     servers: list[str] = []
 
-    @compensable(undo=servers.clear, probe=lambda _: bool(servers), timeout=timedelta(seconds=0.3))
+    @compensable(undo=lambda _: servers.clear(), probe=lambda _: bool(servers), timeout=timedelta(seconds=0.3))
     def create_server(what: str) -> str:
         """Create a server."""
         # Its SDK waits for a lost request, and then retries.
@@ -403,7 +407,7 @@ def test_a_blocking_attempt_that_succeeds_after_the_deadline_is_kept(impatient: 
 def test_a_late_mail_needs_no_person(impatient: Countermand, api: FlakyApi, fault: RequestFault, requests: int) -> None:
     api.delay = 2 * SHORT_DEADLINE
     api.faults["mail"] = [fault]
-    mail = api.tool("mail", Guarantees(late_calls_within=timedelta(seconds=3 * SHORT_DEADLINE)))
+    mail = api.tool("mail", window=timedelta(seconds=3 * SHORT_DEADLINE))
     model = Scripted(script=["key:a", "mail:mail", "key:b"])
     agent: Any = impatient.wrap(create_agent(model, [api.tool("key"), mail], checkpointer=InMemorySaver()))
 
@@ -421,7 +425,7 @@ def test_a_late_mail_needs_no_person(impatient: Countermand, api: FlakyApi, faul
 def test_a_served_run_outlasts_its_deadline_past_the_pivot(impatient: Countermand, api: FlakyApi, outbox: bool) -> None:
     api.delay = 2 * SHORT_DEADLINE
     api.faults["mail"] = ["late"]
-    mail = api.tool("mail", Guarantees(), outbox=outbox)
+    mail = api.tool("mail", window=None, outbox=outbox)
 
     turn = impatient.chat(impatient.serve(agent_with(mail, "mail"), name="mailer")).say("go")
 
@@ -479,11 +483,11 @@ def test_a_resume_adopts_the_call_of_a_run_that_is_still_alive(sagas: Counterman
     api.faults["a"] = ["request lost"]
     has_failed = threading.Event()
 
-    def probe(what: str) -> str | None:
+    def probe(call: Call) -> str | None:
         has_failed.set()
-        return "ok" if api.get(what) == "new" else None
+        return "ok" if api.get(call.args["what"]) == "new" else None
 
-    tool = api.tool("probe", Guarantees(late_calls_within=timedelta(seconds=3)), probe=probe)
+    tool = api.tool("probe", window=timedelta(seconds=3), probe=probe)
     agent = sagas.wrap(agent_with(tool, "a", "b", checkpointer=InMemorySaver()))
     with ThreadPoolExecutor(1) as thread:
         thread.submit(agent.invoke, GO, THREAD, durability="sync")

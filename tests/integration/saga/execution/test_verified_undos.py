@@ -112,7 +112,7 @@ async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sa
         undo_by="key",
         probe=lambda call: cloud.find(call.key),
         probe_by="key",
-        late_calls_within=PROMPT.late_calls_within,
+        late_calls_within=PROMPT,
     )
     def start(idempotency_key: str) -> str:
         cloud.start(idempotency_key)
@@ -192,14 +192,9 @@ class Trips:
                 self.book("t1", what)
             raise PartlyDone("no answer", result={"id": "t1"}) from TimeoutError()
 
-        def returns_errors(what: str) -> dict[str, object]:
-            with suppress(ToolException):
-                self.book("t1", what)
-            return {"id": "t1", "errors": ["no cars left"]}
-
         if style == "by_key":
             return compensable(undo=lambda call: self.booked.pop(call.key, None), undo_by="key")(by_key)
-        function = {"says_so": says_so, "times_out": times_out, "returns_errors": returns_errors}[style]
+        function = {"says_so": says_so, "times_out": times_out}[style]
         return compensable(undo=lambda call: self.booked.pop(call.result["id"], None))(function)
 
 
@@ -214,11 +209,10 @@ def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, de
     assert (result["messages"][2].status, "no cars left" in result["messages"][2].text) == ("error", True)
 
 
-@pytest.mark.parametrize("style", ["times_out", "returns_errors"])
-def test_the_rest_of_such_a_call_may_stay_in_doubt(sagas: Countermand, desk: Desk, style: str) -> None:
+def test_the_rest_of_such_a_call_may_stay_in_doubt(sagas: Countermand, desk: Desk) -> None:
     trips = Trips()
 
-    report = roll_back(sagas, lambda: desk.book("seat"), lambda: trips.tool(style)("flight+car"))
+    report = roll_back(sagas, lambda: desk.book("seat"), lambda: trips.tool("times_out")("flight+car"))
 
     assert (trips.booked, desk.booked) == ({}, [])
     assert [residual.status for residual in report.residuals] == [ResidualStatus.IN_DOUBT]
@@ -258,16 +252,14 @@ def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
 ) -> None:
     cloud = Cloud([], [])
 
-    @compensable(
-        undo=lambda call: cloud.delete(call.result.name),
-    )
+    @compensable(undo=lambda call: cloud.delete(call.result.name))
     def start(name: str) -> Handle:
         return Handle(cloud.start(name), padding)
 
     report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
 
     assert (report.state, cloud.servers, desk.booked) == (SagaState.COMPENSATED, set(), [])
-    assert "declare record=" in caplog.text
+    assert "return JSON" in caplog.text
 
 
 class Table:
@@ -299,7 +291,7 @@ def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
     report = roll_back(sagas, insert)
 
     assert (report.state, [step.outcome for step in report.steps]) == (SagaState.COMPENSATED, ["done"])
-    assert (undone, "declare record=" in caplog.text) == ([id(table)], True)
+    assert (undone, "return JSON" in caplog.text) == ([id(table)], True)
 
 
 def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Countermand) -> None:
@@ -310,18 +302,6 @@ def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Counterman
         return "pi_1"
 
     assert (roll_back(sagas, charge).state, statuses) == (SagaState.COMPENSATED, [])
-
-
-def test_an_undo_gets_what_record_has_picked(sagas: Countermand) -> None:
-    cloud, returned = Cloud([], []), list[Handle]()
-
-    @compensable(undo=lambda call: cloud.delete(call.result), record=lambda handle: handle.name)
-    def start(name: str) -> Handle:
-        return Handle(cloud.start(name), 3_000_000)
-
-    report = roll_back(sagas, lambda: returned.append(start("web")))
-
-    assert (report.state, cloud.servers, returned[0].name) == (SagaState.COMPENSATED, set(), "web")
 
 
 def scribbler(notes: list[str]) -> list[Any]:

@@ -64,7 +64,7 @@ class Gateway:
 
     def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
         async def refund(call: Call) -> UndoResult:
-            return self.refund(call.step.key)
+            return self.refund(call.undo_key)
 
         async def find(_call: Call) -> Nothing | None:
             return Nothing() if self.has_landed() else None
@@ -123,10 +123,11 @@ async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> Non
     async def find(_call: Call) -> Nothing | None:
         return Nothing() if arrivals and arrivals[0] <= activity.info().scheduled_time else None
 
-    async def close(result: Nothing) -> None:
-        del result, arrivals[0]
+    async def close(call: Call[Nothing]) -> None:
+        assert call.result == Nothing()
+        del arrivals[0]
 
-    @compensable(undo=lambda call: close(call.result), probe=find, probe_by="key")
+    @compensable(undo=close, probe=find, probe_by="key")
     async def open_ticket() -> Nothing:
         """Open a ticket."""
         arrivals.extend(activity.info().scheduled_time + timedelta(seconds=delay) for delay in (3, 25))

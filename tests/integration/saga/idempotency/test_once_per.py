@@ -79,7 +79,7 @@ def ada() -> Principal:
 
 @pytest.fixture
 def desk() -> Desk:
-    return Desk(once_per=["what"], lock_timeout=IMPATIENT)
+    return Desk(once_per="{args.what}", lock_timeout=IMPATIENT)
 
 
 @pytest.fixture
@@ -195,7 +195,7 @@ def test_parallel_irreversible_calls_keep_their_artifact(sagas: Countermand, des
 
 @pytest.mark.parametrize("commits", [True, False])
 async def test_a_call_waits_for_the_first_ones_end(sagas: Countermand, ada: Principal, commits: bool) -> None:
-    desk, booked, decided = Desk(once_per=["what"]), asyncio.Event(), asyncio.Event()
+    desk, booked, decided = Desk(once_per="{args.what}"), asyncio.Event(), asyncio.Event()
 
     async def first() -> None:
         with suppress(SagaRolledBack):
@@ -392,13 +392,13 @@ async def test_blocks_chats_batches_and_own_workflows_share_it(sagas: Counterman
 @pytest.mark.parametrize(
     ("declare", "once_per", "problem"),
     [
-        (irreversible, ["order"], "not one of its arguments"),
-        (irreversible, ["items"], "not a single value"),
-        (irreversible, [], "takes the names"),
-        (read_only, ["order_id"], "only reads"),
+        (irreversible, "{args.order}", "not one of its arguments"),
+        (irreversible, "{args.items}", "not a single value"),
+        (irreversible, "order_id", "name its values"),
+        (read_only, "{args.order_id}", "no option 'once_per'"),
     ],
 )
-def test_the_names_are_checked(declare: Any, once_per: list[str], problem: str) -> None:
+def test_the_names_are_checked(declare: Any, once_per: str, problem: str) -> None:
     def refund(order_id: str, items: list[str]) -> str:
         return f"{order_id} {items}"
 

@@ -11,7 +11,7 @@ from tests.support.own_graphs import GO, Desk, chain
 
 @pytest.mark.real_temporal
 async def test_a_second_run_finds_the_key_busy(sagas: Countermand) -> None:
-    desk = Desk(locks="thing:{what}", lock_timeout=timedelta())
+    desk = Desk(locks="thing:{args.what}", lock_timeout=timedelta())
     holding, tried = asyncio.Event(), asyncio.Event()
 
     async def hold(_state: object) -> None:

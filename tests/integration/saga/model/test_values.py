@@ -27,7 +27,7 @@ class Payout(BaseModel):
 
 async def recall_payout(call: Call[Payout]) -> UndoResult:
     """Recall the payout."""
-    RECEIVED[call.args["step"].saga_id] += [call.args["payout"], call.result]
+    RECEIVED[call.step.saga_id] += [call.args["payout"], call.result]
     return UndoResult(effective=True)
 
 

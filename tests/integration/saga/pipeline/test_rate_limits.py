@@ -18,8 +18,6 @@ from tests.support.servers.redis_servers import RedisServer
 
 __all__ = ["valkey"]
 
-AT_BANK = "bank"
-
 
 async def test_two_applications_share_the_rate(temporal_local: Client, valkey: RedisServer, tmp_path: Path) -> None:
     arrivals: list[float] = []
@@ -27,11 +25,11 @@ async def test_two_applications_share_the_rate(temporal_local: Client, valkey: R
     def arrive() -> None:
         arrivals.append(time.monotonic())
 
-    @compensable(undo=lambda _: arrive(), provider=AT_BANK)
+    @compensable(undo=lambda _: arrive(), provider="bank")
     async def pay() -> None:
         arrive()
 
-    @read_only(provider=AT_BANK)
+    @read_only(provider="bank")
     async def balance() -> None:
         arrive()
 
@@ -57,7 +55,7 @@ async def test_two_applications_share_the_rate(temporal_local: Client, valkey: R
 
 
 async def test_a_call_without_a_key_is_not_in_doubt_while_it_waits(temporal_local: Client, tmp_path: Path) -> None:
-    desk = Desk(provider=AT_BANK)
+    desk = Desk(provider="bank")
     settings = settings_for(temporal_local, tmp_path).model_copy(update={"provider_rates": "bank=0.001"})
 
     async with Countermand(name="waiting", settings=settings) as sagas:
@@ -89,7 +87,7 @@ async def test_a_call_without_a_key_is_not_in_doubt_while_it_waits(temporal_loca
 def test_a_tool_keeps_to_its_rate_within_an_undo(undo: str, tmp_path: Path) -> None:
     arrivals: dict[str, float] = {}
 
-    @compensable(undo=lambda _: None, provider=AT_BANK)
+    @compensable(undo=lambda _: None, provider="bank")
     def refund(who: str) -> None:
         arrivals[who] = time.monotonic()
 

@@ -120,20 +120,21 @@ class Tools:
             os.kill(os.getpid(), signal.SIGKILL)
         raise ConnectionResetError(request)
 
-    def _access(self, kind: str) -> Any:
-        def read(principal: Principal, name: str) -> Fields | None:
+    def _access(self, kind: str, only: str | None = None) -> Any:
+        def read(call: Call) -> Fields | None:
             self._may_fail("read")
-            return self._store.get(ObjectKey(principal.tenant, kind, name))
+            fields = self._store.get(ObjectKey(call.principal.tenant, kind, call.args["name"]))
+            return fields and {name: value for name, value in fields.items() if only in {None, name}}
 
-        def write(principal: Principal, name: str, value: Fields) -> None:
-            key = ObjectKey(principal.tenant, kind, name)
+        def write(call: Call) -> None:
+            key = ObjectKey(call.principal.tenant, kind, call.args["name"])
             if self._store.get(key) is None:
-                self._store.create(key, value)
+                self._store.create(key, call.value)
             else:
-                self._store.patch(key, value)
+                self._store.patch(key, call.value)
             self._may_fail("write")
 
-        return {"read": read, "write": write}
+        return {"read": read, "write": write, "locks": kind + ":{principal.tenant}:{args.name}"}
 
     def _create(self, kind: str) -> SagaTool:
         def undo(call: Call) -> None:
@@ -147,7 +148,8 @@ class Tools:
                 self._store.create(key, {SIZE_FIELDS[kind]: size})
 
         create.__name__ = f"create_{kind}"
-        return compensable(undo=undo, read=self._access(kind)["read"])(create)
+        access = self._access(kind)
+        return compensable(undo=undo, read=access["read"], locks=access["locks"])(create)
 
     def _label(self, kind: str) -> SagaTool:
         def label(name: str, labels: dict[str, str], namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -155,7 +157,7 @@ class Tools:
             self._store.patch(ObjectKey(namespace, kind, name), {"labels": labels})
 
         label.__name__ = f"label_{kind}"
-        return restorable(**self._access(kind), fields=["labels"])(label)
+        return restorable(**self._access(kind, only="labels"))(label)
 
     def _delete(self, kind: str) -> SagaTool:
         def delete(name: str, namespace: Annotated[str, InjectedToolArg]) -> None:
@@ -194,7 +196,9 @@ class Tools:
                 self._store.patch(ObjectKey(principal.tenant, "deployments", name), {"replicas": replicas})
 
         @restorable(
-            read=lambda call: read(call.principal), write=lambda call: write(call.principal, call.value), locks="object"
+            read=lambda call: read(call.principal),
+            write=lambda call: write(call.principal, call.value),
+            locks="deployments:{principal.tenant}",
         )
         def scale_all(replicas: int, namespace: Annotated[str, InjectedToolArg]) -> None:
             """Scale every deployment."""

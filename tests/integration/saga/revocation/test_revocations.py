@@ -33,12 +33,13 @@ from countermand import (
 from countermand.operations import NotRevocable
 from countermand.saga.audit.database import read_log
 from countermand.saga.audit.log import LOG_FILE
+from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.revocation.client import RevocationReport, read_status, revocation_lines, stop_revoke
 from countermand.saga.revocation.job import JobPhase
 from countermand.saga.revocation.preview import ExpectedOutcome
 from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.own_graphs import GO, REAL_TEMPORAL, Desk, asks, says, simulated_settings
-from tests.support.tracker import Issue, Tracker
+from tests.support.tracker import Issue, Tracker, only
 
 
 class Team:
@@ -140,20 +141,20 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
             outage.pop()
             raise ConnectionResetError
 
-    def read(number: int) -> Issue | None:
+    def read(call: Call) -> Issue | None:
         may_fail("read")
-        return team.tracker.get(number)
+        return only(team.tracker.get(call.args["number"]), "title")
 
-    def write(number: int, value: Issue) -> None:
+    def write(call: Call) -> None:
         may_fail("write")
-        team.tracker.update(number, value)
+        team.tracker.update(call.args["number"], call.value)
 
-    team = Team(own, read=read, write=write, undo_attempts=1)
+    team = Team(own, read=read, write=write)
     team.retitle(1, "bad")
     team.retitle(1, "worse")
     preview = team.preview()
     # A preview gives up after four reads.
-    outage += [failing] * (5 if failing == "read" else 1)
+    outage += [failing] * (5 if failing == "read" else UNDO_ATTEMPTS)
 
     assert team.confirm(preview).done.sagas == {"compensated": 2}
     assert team.titles == ["first", "second"]
@@ -243,13 +244,12 @@ def test_a_job_does_not_wait_for_a_lock_that_only_a_person_can_free(own: Counter
     assert (outcomes(report), seats) == ({newer: "needs_attention", older: "compensating"}, ["1A", "stuck"])
 
 
-def test_objects_of_two_kinds_with_one_id_are_not_confused(team: Team) -> None:
+def test_objects_of_two_kinds_with_one_lock_are_not_confused(team: Team) -> None:
     notes = Tracker()
     edit_note = restorable(
-        read=lambda call: notes.get(call.args["number"]),
-        write=lambda call: notes.update(call.args["number"], call.value, call.version),
-        locks="number:{args.number}",
-        fields=["title"],
+        read=lambda call: only(notes.get(call.args["number"]), "title"),
+        write=lambda call: notes.update(call.args["number"], call.value),
+        locks=team.edit.declaration.locks,
     )
 
     @edit_note
@@ -453,10 +453,10 @@ async def test_a_job_is_stopped_and_continued(own: Countermand) -> None:
     writing = threading.Event()
     may_write = threading.Event()
 
-    def write(number: int, value: Issue) -> None:
+    def write(call: Call) -> None:
         writing.set()
         may_write.wait()
-        team.tracker.update(number, value)
+        team.tracker.update(call.args["number"], call.value)
 
     team = Team(own, write=write)
     for title in ("bad", "worse"):

@@ -67,9 +67,7 @@ class Bank:
             self.reversed.append(call.args["account"])
             return UndoResult(effective=True)
 
-        @compensable(
-            undo=reverse,
-        )
+        @compensable(undo=reverse)
         async def post(account: str) -> Entry:
             """Post an entry."""
             if account == "closed":
@@ -135,7 +133,7 @@ async def test_a_pivot_is_probed_until_its_provider_is_back(
         raise ToolUnavailable("down")
 
     post = bank.tools["post"]
-    bank.tools = Toolset(replace(post, execution=replace(post.execution, independent_undo=True)), send_statement)
+    bank.tools = Toolset(replace(post, independent_undo=True), send_statement)
     options = SagaOptions(visibility=False, heal_for=timedelta(minutes=20), recovery_timeout=timedelta())
     plan = Plan(steps=(TRANSFER[0], PlannedStep(tool="send_statement")), options=options)
     async with skipping(bank) as (env, server):

@@ -54,10 +54,9 @@ async def append_text(page: str, text: str) -> Text:
     return before
 
 
-_IMPATIENT = replace(append_text.declaration.execution, lock_timeout=timedelta())
 SERVED = Toolset(
     append_text,
-    replace(append_text.declaration, name="append_now", execution=_IMPATIENT),
+    replace(append_text.declaration, name="append_now", lock_timeout=timedelta()),
     replace(
         append_text.declaration,
         name="engrave",
@@ -66,7 +65,9 @@ SERVED = Toolset(
         undo_name=None,
         approval="never",
     ),
-    replace(append_text.declaration, name="append_with_a", locks=("page:{page}", "page:a"), execution=_IMPATIENT),
+    replace(
+        append_text.declaration, name="append_with_a", locks=("page:{args.page}", "page:a"), lock_timeout=timedelta()
+    ),
     pauses.pause_saga,
 )
 

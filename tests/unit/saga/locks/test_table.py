@@ -11,7 +11,7 @@ from countermand import FrozenModel, irreversible
 from countermand.saga.locks.table import LockRelease, LockRequest, LockTable
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import lock_names, loses_deadlock
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import ANONYMOUS, JsonObject
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 PATIENCE = timedelta(seconds=30)
@@ -82,18 +82,19 @@ def test_a_late_release_spares_the_hold_of_a_revocation() -> None:
 
 def test_names_come_from_nested_arguments_and_lists() -> None:
     args: JsonObject = {"id": 7.0, "items": [{"sku": "a"}, {"sku": "b"}], "coupon": None}
+    templates = ["order:{args.id}", "sku:{args.items.sku}", "coupon:{args.coupon}"]
 
-    assert lock_names(["order:{id}", "sku:{items.sku}", "coupon:{coupon}"], args) == ("order:7", "sku:a", "sku:b")
+    assert lock_names(templates, args, ANONYMOUS) == ("order:7", "sku:a", "sku:b")
 
 
 class Account(FrozenModel):
     account: str
 
 
-@pytest.mark.parametrize("template", ["{acount}", "{account.id}", "{}", "{account"])
+@pytest.mark.parametrize("template", ["{args.acount}", "{args.account.id}", "{account}", "{}", "{args.account"])
 def test_a_template_that_would_lock_nothing_is_rejected(template: str) -> None:
     def close(account: str) -> Account:
         return Account(account=account)
 
-    with pytest.raises(ToolDeclarationError, match="the lock"):
+    with pytest.raises(ToolDeclarationError, match="locks has"):
         irreversible(locks=template)(close)
