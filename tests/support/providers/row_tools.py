@@ -4,7 +4,7 @@ import asyncio
 from datetime import timedelta
 from typing import Literal
 
-from countermand import Call, ProbeResult, ToolRefused, ToolUnavailable, UndoResult
+from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel
 from countermand.tools import ProbeAnswer
@@ -66,6 +66,7 @@ async def find_rows(_call: Call) -> ProbeResult[Kept]:
     price="free",
 ).on_worker
 async def keep_rows(
+    call: StepContext,  # noqa: ARG001 - its undo is by key
     *,
     rows: int = 0,
     refused: bool = False,
