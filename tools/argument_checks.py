@@ -9,27 +9,19 @@ from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, get_args
 
-from pydantic import AwareDatetime, FutureDatetime, PastDatetime
+from pydantic import AwareDatetime, BaseModel, FutureDatetime, PastDatetime
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import FIELD, arguments_in
-from countermand.saga.model.tool_spec import ArgsT, ResultT, ToolSpec
-from countermand.saga.model.types import (
-    EffectKind,
-    JsonObject,
-    Principal,
-)
-from countermand.saga.policy.ownership import fields_of, kinds_in
-from countermand.tools.call import Call, defaults_of
-from countermand.tools.callbacks import (
-    Function,
-    call_function,
-)
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import EffectKind, JsonObject
+from countermand.saga.policy.ownership import fields_of
+from countermand.tools.call import defaults_of
+from countermand.tools.options import ToolOptions
 
 _ADVISE_TEMPLATE = 'name its values as in "order:{args.order_id}" or "cart:{principal.user}"'
 
-_LINKS = frozenset({"url", "urls", "uri"})
-"""The arguments of a read that are sensitive by default: fetching a URL sends its text to a third party."""
+_OF_RESULT = "result."
 
 
 def check_named_arguments(tool: ToolSpec, alternatives: Sequence[str]) -> None:
@@ -110,63 +102,63 @@ def _has_many_spellings(hint: object) -> bool:
 # Ids and untrusted text.
 
 
-def with_trust(tool: ToolSpec[ArgsT, ResultT], owns: Mapping[str, Function]) -> ToolSpec[ArgsT, ResultT]:
-    """Return a copy of a tool with its ``trust`` options checked and applied. Raises ``ToolDeclarationError``."""
-    _check_trust(tool)
-
-    sensitive = _sensitive_arguments(tool)
-    # If no argument is sensitive, the declared None or ``()`` is kept, because the policy treats them differently. With
-    # None, it does not trace where the call's values come from. With ``()``, it still traces the links and e-mail
-    # addresses in all arguments (``saga/policy/taint.py``).
-    tool = replace(tool, sensitive=sensitive or tool.sensitive)
-    if owns:
-        tool = _with_owner_checks(tool, owns)
-    return tool
+def with_trust(tool: ToolSpec, options: ToolOptions) -> ToolSpec:
+    """Apply the options ``ids``, ``trusted_output`` and ``sensitive``. Raises ``ToolDeclarationError``."""
+    trusted = options.get("trusted_output", True)
+    return replace(
+        _with_ids(tool, options.get("ids", {})),
+        untrusted_output=trusted is not True,
+        trusted_fields=None if isinstance(trusted, bool) else tuple(trusted),
+        sensitive=_sensitive_arguments(tool, options),
+    )
 
 
-def _check_trust(tool: ToolSpec) -> None:
-    name = f"tool {tool.name!r}"
-    arguments = {spelling for spellings in fields_of(tool.args) for spelling in spellings}
-    for option, named in (("argument_ids", tool.argument_ids), ("sensitive", tool.sensitive or ())):
-        if unknown := set(named) - arguments:
-            raise ToolDeclarationError(f"{name}: {option} names {min(unknown)!r}, which is not one of its arguments")
+def _with_ids(tool: ToolSpec, ids: Mapping[str, str]) -> ToolSpec:
+    """Sort the declared ids into arguments and fields of the result.
+
+    A name that no schema has may be a misspelled argument, which would go unchecked. So a field of an untyped result
+    needs the prefix ``result.``. If that one is misspelled, its ids are refused.
+    """
+    argument_ids: dict[str, str] = {}
+    result_ids: dict[str, str] = {}
+    for name, kind in ids.items():
+        field = name.removeprefix(_OF_RESULT)
+        in_result = _spellings(tool.result, field)
+        if name.startswith(_OF_RESULT):
+            result_ids |= dict.fromkeys(in_result or [field], kind)
+            continue
+
+        in_arguments = _spellings(tool.args, name)
+        if not in_arguments and not in_result:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: ids names {name!r}, which is neither an argument nor a field of a pydantic "
+                f"model that it returns: correct it, or write '{_OF_RESULT}{name}' for a field of any other result"
+            )
+        argument_ids |= dict.fromkeys(in_arguments, kind)
+        result_ids = dict.fromkeys(in_result, kind) | result_ids
+    return replace(tool, argument_ids=argument_ids, result_ids=result_ids)
 
 
-def _sensitive_arguments(tool: ToolSpec) -> tuple[str, ...]:
-    """The sensitive arguments, each under its name and its aliases: a call may use any of these spellings."""
-    if tool.sensitive is not None:
-        chosen = frozenset(tool.sensitive)
-    elif tool.effect is EffectKind.READ:
-        chosen = _LINKS
-    else:
-        return ()
+def _sensitive_arguments(tool: ToolSpec, options: ToolOptions) -> tuple[str, ...] | None:
+    """The value of ``ToolSpec.sensitive``."""
+    declared = options.get("sensitive")
+    if declared is False:
+        return None
+    if declared is None:
+        # Fetching a link sends its text to a third party. An effect needs an approval after untrusted text anyway.
+        return () if tool.effect is EffectKind.READ else None
 
     sensitive: set[str] = set()
-    for spellings in fields_of(tool.args):
-        if chosen.intersection(spellings):
-            sensitive.update(spellings)
+    for name in declared:
+        spellings = _spellings(tool.args, name)
+        if not spellings:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: sensitive names {name!r}, which is not one of its arguments"
+            )
+        sensitive.update(spellings)
     return tuple(sorted(sensitive))
 
 
-def _with_owner_checks(tool: ToolSpec[ArgsT, ResultT], owns: Mapping[str, Function]) -> ToolSpec[ArgsT, ResultT]:
-    """Attach the functions that say whether a principal owns an id. ``owns`` has one for each kind of id.
-
-    For the kind ``order``, a function may take ``order_id`` and ``principal``. It may also take the ids of any kind
-    that tools have returned in the session, such as ``customer_ids``.
-    """
-    name = f"tool {tool.name!r}"
-    kind_by_argument = kinds_in(tool.args, tool.argument_ids)
-    if unknown := owns.keys() - kind_by_argument.values():
-        raise ToolDeclarationError(f"{name}: owns names {min(unknown)!r}, but no argument is an id of that kind")
-
-    needed_kinds = dict.fromkeys(owns, ())
-
-    async def is_owner(principal: Principal, claimed: str, returned: Sequence[str]) -> bool:
-        # The claimed id and the returned ones have the form ``<kind>/<id>``.
-        kind, _, claimed_id = claimed.partition("/")
-        return await call_function(owns[kind], Call({f"{kind}_id": claimed_id}, principal=principal)) is True
-
-    # Say the argument ``order`` is known as an id only by its alias ``orderId``. The saga's workflow may get the tool
-    # without its schema, and so without that alias. So the kind of each checked argument is declared explicitly.
-    checked = {argument: kind for argument, kind in kind_by_argument.items() if kind in owns}
-    return replace(tool.with_argument_ids(checked), owns=is_owner, owner_kinds=needed_kinds)
+def _spellings(model: type[BaseModel], field: str) -> list[str]:
+    """The name and the alias of a field at any depth, since a call may use either; empty if there is no such field."""
+    return [spelling for spellings in fields_of(model) if field in spellings for spelling in spellings]

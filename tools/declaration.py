@@ -45,12 +45,11 @@ from countermand.tools.results import ResultSerializer, held_result
 
 _LONG_TIMEOUT = timedelta(minutes=5)
 
-_CALLBACKS = ("undo", "probe", "read", "write", "delete", "sets", "price")
+_CALLBACKS = ("undo", "probe", "read", "write", "delete", "sets", "price", "owns")
 
 # The options that a ``ToolSpec`` keeps under their own names.
 _VALUES = (
     "approval",
-    "argument_ids",
     "idempotent",
     "independent_undo",
     "late_calls_within",
@@ -65,11 +64,9 @@ _VALUES = (
     "paid_by",
     "provider",
     "purchase",
-    "result_ids",
     "summary",
-    "untrusted_output",
 )
-_LISTS = ("after", "formerly", "locks", "sensitive", "trusted_fields")
+_LISTS = ("after", "formerly", "locks")
 
 _NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
 """The options that would do nothing without another one."""
@@ -102,7 +99,7 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     tool = _with_values(replace(bare, restore=classifier.results.restore), options)
     _check_combinations(tool, options)
     check_named_arguments(tool, options.get("alternatives") or ())
-    tool = with_trust(tool, options.get("owns") or {})
+    tool = with_trust(tool, options)
 
     if undo := options.get("undo"):
         tool = _with_undo(tool, undo, options.get("undo_by", "values"), classifier)
@@ -110,6 +107,8 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
         tool = _with_probe(tool, probe, options.get("probe_by", "values"), classifier)
     if callable(price := options.get("price")):
         tool = _with_price(tool, price, classifier)
+    if owns := options.get("owns"):
+        tool = _with_owns(tool, owns, classifier)
     if read := options.get("read"):
         reader = ObjectReader(classifier.callback("read", read), options.get("version"))
         if write := options.get("write"):
@@ -222,3 +221,14 @@ def _with_price(tool: ToolSpec, function: Callback, classifier: OutcomeClassifie
         return Money.model_validate(await run(call_of(args, principal=principal)))
 
     return replace(tool, price=price)
+
+
+def _with_owns(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:
+    """Attach a user's check of ownership. The policy asks it before the call is a step."""
+    run = classifier.callback("owns", function)
+
+    async def owns(args: BaseModel, principal: Principal) -> bool:
+        # Any other true value may be the owner's name, or the text of an error.
+        return await run(call_of(args, principal=principal)) is True
+
+    return replace(tool, owns=owns)

@@ -153,7 +153,7 @@ def read_only(target: "BaseTool | Function | None" = None, /, **options: Unpack[
 
     Example::
 
-        @read_only(untrusted_output=True)
+        @read_only(trusted_output=False)
         def read_inbox() -> list[str]:
             return mailer.unread()
     """

@@ -68,12 +68,13 @@ class ToolOptions(TypedDict, total=False):
         formerly: The tool's names in earlier releases, the oldest first.
         approval: Whether a person must approve each call: ``always`` or ``never``. By default, only if it is
             irreversible.
-        argument_ids: The kind of id in each argument whose name does not show it.
-        result_ids: The same for the fields of the result.
-        owns: For each kind of id, a function that returns whether the id may be used.
-        untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
-        trusted_fields: The only fields of the result that can be the source of a sensitive value.
-        sensitive: The arguments that third parties must not choose, such as a recipient.
+        ids: The kind of id in arguments and in fields of the result: ``{"payment_id": "payment"}``. Such an argument
+            must hold an id that a tool has returned in the conversation. ``"result.id"`` names only a result's field.
+        owns: Must return True for the call to be made: whether ``call.principal`` owns what ``call.args`` names.
+        trusted_output: False if the result has text by third parties, such as an e-mail; or the only fields that they
+            can't have written.
+        sensitive: The arguments that third parties must not choose, such as a recipient. The links in a read's
+            arguments count too, unless this is False.
     """
 
     timeout: Annotated[_Duration, Field(gt=timedelta())] | None
@@ -84,12 +85,10 @@ class ToolOptions(TypedDict, total=False):
     max_bytes: Annotated[int, Field(ge=1, le=STORED_MAX_BYTES)]
     formerly: _Name | Sequence[_Name]
     approval: Literal["always", "never"]
-    argument_ids: Mapping[str, str | None]
-    result_ids: Mapping[str, str | None]
-    owns: Mapping[str, Callback] | None
-    untrusted_output: bool
-    trusted_fields: Sequence[_Name] | None
-    sensitive: Sequence[_Name] | None
+    ids: Mapping[_Name, Annotated[str, Field(pattern="^[^/]+$")]]
+    owns: Callback | None
+    trusted_output: bool | Sequence[_Name]
+    sensitive: Sequence[_Name] | Literal[False] | None
 
 
 class EffectOptions(ToolOptions, total=False):

@@ -24,8 +24,8 @@ from langchain_core.messages import (
 )
 from pydantic import JsonValue
 
+from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.ownership import kind_of
 
 
 class RecordedScript(NamedTuple):

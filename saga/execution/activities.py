@@ -16,7 +16,7 @@ after a timeout, the call may have taken effect.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -53,10 +53,9 @@ from countermand.saga.model.activity_inputs import (
     REFUSED,
     UNAVAILABLE,
     CallFailure,
-    OwnershipCheckInput,
     PreviewInput,
-    PriceInput,
     ProbeOutput,
+    ProposedCall,
     StepInput,
     StepOutput,
     UndoInput,
@@ -535,7 +534,7 @@ def _price(
     """The activity that says what a call would cost, for the policy's limits and approvals."""
 
     @activity.defn(name=price_name(tool))
-    async def price(step: PriceInput) -> Money:
+    async def price(step: ProposedCall) -> Money:
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
             return await price_of(load(tool.args, step.args), step.principal)
 
@@ -543,19 +542,16 @@ def _price(
 
 
 def _owns(
-    tool: ToolSpec, owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]], pipeline: AttemptPipeline
+    tool: ToolSpec, is_owner: Callable[[BaseModel, Principal], Awaitable[bool]], pipeline: AttemptPipeline
 ) -> Activity:
-    """The activity that returns the first of a call's ids which its principal does not own; "" if it owns all."""
+    """The activity that says whether a call's principal owns what the call names."""
 
     @activity.defn(name=owns_name(tool))
-    async def first_foreign(ids: OwnershipCheckInput) -> str:
+    async def owns(call: ProposedCall) -> bool:
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
-            for claimed in ids.claimed:
-                if not await owns(ids.principal, claimed, ids.returned):
-                    return claimed
-        return ""
+            return await is_owner(load(tool.args, call.args), call.principal)
 
-    return first_foreign
+    return owns
 
 
 def _this_attempt(call: StepContext, snapshot: ObjectSnapshot | None = None) -> StepContext:

@@ -26,8 +26,8 @@ from countermand.saga.model.activity_inputs import (
     NOT_LOST,
     REFUSED,
     STEP,
-    PriceInput,
     ProbeOutput,
+    ProposedCall,
     StepInput,
     StepOutput,
     UndoInput,
@@ -269,7 +269,7 @@ async def call_price(
     price = partial(
         workflow.execute_activity,
         price_name(tool),
-        PriceInput(args=args, principal=principal),
+        ProposedCall(args=args, principal=principal),
         result_type=Money,
         summary=f"what does {tool.name} cost?",
         start_to_close_timeout=CALL_TIMEOUT + tool.rate_wait,

@@ -22,7 +22,6 @@ from countermand.saga.model.types import (
     OnBehalfOf,
     OptionalPayloadRef,
     OptionalSnapshot,
-    Principal,
     ProbeAnswer,
     StepContext,
     Text,
@@ -175,23 +174,15 @@ class ProbeOutput(FrozenModel):
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
 
 
-class PriceInput(FrozenModel):
+class ProposedCall(FrozenModel):
     """The arguments of a call that has not been made yet, and its principal."""
 
     args: JsonObject
     principal: OnBehalfOf = ANONYMOUS
 
 
-class OwnershipCheckInput(FrozenModel):
-    """The ids that a call would use, and those that its session's tools returned; each as ``kind/id``."""
-
-    principal: Principal
-    claimed: list[str]
-    returned: list[str]
-
-
 def owns_name(tool: ToolSpec) -> str:
-    """The type of the activity that asks who owns an id."""
+    """The type of the activity that runs a tool's ``owns``."""
     return f"{tool.name}.owns"
 
 

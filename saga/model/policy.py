@@ -136,8 +136,8 @@ class Policy(FrozenModel):
             days.
         four_eyes: Whether approvals must come from another person than the saga's user. Without a user, a call that
             needs an approval is refused. A revocation of the saga also needs a second person.
-        check_ownership: Whether the ids in a call's arguments are checked. False also turns off the functions in
-            ``Trust(owns=...)``, so pass it only if trusted code, and no model, chooses the arguments.
+        check_ownership: Whether the ids in a call's arguments are checked. False also turns off the tools'
+            ``owns``, so pass it only if trusted code, and no model, chooses the arguments.
         taint: What needs an approval once the session has read untrusted text. With ``values``, that is a call with a
             sensitive value that comes neither from the user nor from a trusted tool, and any effect that has no
             sensitive value. With ``strict``, every other effect needs one too.

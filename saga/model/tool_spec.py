@@ -1,6 +1,6 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Generic, Protocol, Self
@@ -83,8 +83,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         declared_timeout: The option ``timeout``.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
-        owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
-        owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
+        argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
+        result_ids: The same for the fields of the result.
+        untrusted_output: Whether a result taints its session: ``trusted_output`` is not True.
+        trusted_fields: If set, the only fields of the result that can be the source of a sensitive value.
+        sensitive: If set, the values of these arguments are traced to their sources, and the links in all others.
         needs_worker: Whether its call needs a worker's event loop and context, and so never runs in its caller.
         dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
             workflow must be the very object that the worker serves.
@@ -126,8 +129,8 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     after: tuple[str, ...] = ()
     provider: str | None = None
     max_bytes: int = MAX_BYTES
-    argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
-    result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    argument_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
+    result_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     untrusted_output: bool = False
     trusted_fields: tuple[str, ...] | None = None
     sensitive: tuple[str, ...] | None = None
@@ -138,8 +141,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     free: bool = True
     purchase: str | None = None
     paid_by: str | None = None
-    owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
-    owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
+    owns: Callable[[ArgsT, Principal], Awaitable[bool]] | None = field(default=None, repr=False)
     needs_worker: bool = field(default=True, repr=False)
     dynamic: bool = False
     site: DeclarationSite = field(default_factory=DeclarationSite, repr=False, compare=False)
@@ -185,10 +187,6 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def under_former_name(self, name: str) -> Self:
         """A copy for the steps that were recorded under one of its former names."""
         return replace(self, name=name)
-
-    def with_argument_ids(self, kinds: Mapping[str, str | None]) -> Self:
-        """A copy in which these arguments are ids of the given kinds, unless the tool declares another kind."""
-        return replace(self, argument_ids={**kinds, **self.argument_ids})
 
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""

@@ -59,7 +59,7 @@ from countermand.saga.policy.limits import (
     purchase_of,
     why_incomplete,
 )
-from countermand.saga.policy.ownership import check_owner, foreign_id, owned_ids
+from countermand.saga.policy.ownership import MAX_ID, check_owner, foreign_id, owned_ids
 from countermand.saga.policy.taint import SourcedText, passages_of
 
 
@@ -76,7 +76,7 @@ class PolicyGuard:
     Args:
         saga: Runs the steps.
         policy: The rules.
-        tools: The worker's tools. Ids of the kinds that they return must be owned.
+        tools: The worker's tools.
         earlier: What the session's earlier sagas did.
 
     Attributes:
@@ -138,7 +138,7 @@ class PolicyGuard:
 
             if self.policy.check_ownership:
                 self._check_ids_were_returned(call)
-                await check_owner(call, self.saga, self.seen.owned)
+                await check_owner(call, self.saga)
 
             call = await self._with_action(call)
             # A repeated call costs nothing and needs no approval, so it needs no price either.
@@ -397,19 +397,20 @@ class PolicyGuard:
 
     def _check_ids_were_returned(self, call: ValidatedCall) -> None:
         """Raise ``PolicyRefused`` if a call uses an id that no tool has returned in this session."""
-        # A ``dynamic`` tool was described by a graph's process, which has listed the ids to check in the tool's
-        # ``argument_ids``. The tools of this worker may be unrelated to that graph, so they are not consulted.
-        returning_tools = () if call.tool.dynamic else self._tools.values()
-        foreign = foreign_id(call.tool, call.args, self.seen.owned, returning_tools)
+        foreign = foreign_id(call.tool, call.args, self.seen.owned)
         if foreign is None:
             return
 
-        reason = f"{foreign} was not returned by a tool in this session: use an id that a tool returned here"
+        reason = (
+            f"{foreign.field} {foreign.value[:MAX_ID]!r} was not returned by a tool in this session: use an id that a "
+            "tool returned here"
+        )
+        advice = f"check that ids= gives a field of a result the kind {foreign.kind!r}"
         # The advice depends on who has chosen the id: a graph, whose user may have named it, or trusted code.
         if call.tool.dynamic:
-            reason = for_developer(reason, "if users may name it, declare owns= for it")
+            reason = for_developer(reason, f"{advice}; if users may name it, declare owns= instead")
         elif not call.caller.agent:
-            reason = for_developer(reason, "trusted code can set Policy(check_ownership=False)")
+            reason = for_developer(reason, f"{advice}; trusted code can set Policy(check_ownership=False)")
         raise UnownedResourceId(reason)
 
     def _approval_rule(self, call: ValidatedCall) -> str | None:

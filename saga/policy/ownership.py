@@ -1,16 +1,13 @@
-"""Ownership: a call may only use ids that a tool returned in the same session, or that the application confirms.
+"""Ownership: a declared id must come from a tool of the same session, and ``owns`` must confirm a call.
 
-An id is no proof of a right: a model can guess another user's payment id, or read it in an e-mail. Say ``charge``
-returns ``{"payment_id": "pi_1"}``. The session then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and
-``refund(payment_id="pi_2")`` is refused.
+An id is no proof of a right: a model can guess another user's payment id, or read it in an e-mail. Say ``charge`` and
+``refund`` both declare ``ids={"payment_id": "payment"}``, and ``charge`` returns ``pi_1`` in that field. The session
+then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and ``refund(payment_id="pi_2")`` is refused.
 
-Here ``payment`` is the id's kind. The kind follows from the field's name (``payment_id``, ``loadBalancerIds``), or
-from what the tool declares (``argument_ids``, ``result_ids``). A kind that no tool returns or declares is not checked.
-
-A tool can instead let the application decide about a kind, by ``Trust(owns=...)``. These are its ``owner_kinds``.
+Here ``payment`` is the id's kind. The policy takes no field for an id because of its name.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache, partial
 from typing import NamedTuple
 
@@ -21,13 +18,11 @@ from temporalio.exceptions import ActivityError
 
 from countermand.saga.execution.activity_scheduling import despite_outage
 from countermand.saga.execution.executor import SagaExecutor
-from countermand.saga.model.activity_inputs import OwnershipCheckInput, owns_name
+from countermand.saga.model.activity_inputs import ProposedCall, owns_name
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
-from countermand.saga.model.lock_names import arguments_in
-from countermand.saga.model.serialization import kind_of
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import JsonObject
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats
 from countermand.saga.policy.calls import ValidatedCall
 
@@ -35,6 +30,8 @@ MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
 
 _ATTEMPTS = 3
+
+_KindOfField = Callable[[str], str | None]
 
 
 class ResourceId(NamedTuple):
@@ -52,118 +49,45 @@ class ResourceId(NamedTuple):
 
 def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    returned = _ids_in(result, kinds_in(tool.result, tool.result_ids), in_result=True)
+    returned = ids_in(result, tool.result_ids.get, in_result=True)
     return [found.qualified for found in returned if len(found.value) <= MAX_ID]
 
 
 def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
     """The ids in a call's arguments, as ``kind/id``."""
-    return [found.qualified for found in id_fields(tool, args)]
+    return [found.qualified for found in ids_in(args, tool.argument_ids.get)]
 
 
-def id_fields(tool: ToolSpec, args: JsonValue) -> Iterator[ResourceId]:
-    """Yield each id in a call's arguments."""
-    return _ids_in(args, kinds_in(tool.args, tool.argument_ids), in_result=False)
+def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str]) -> ResourceId | None:
+    """The first id in a call's arguments that is not in ``owned``, if any."""
+    return next((found for found in ids_in(args, tool.argument_ids.get) if found.qualified not in owned), None)
 
 
-def named_ids(tools: Iterable[ToolSpec], args: JsonObject) -> Iterator[tuple[str, str]]:
-    """Yield the field and the value of all that says which objects a call is about, whether or not it is checked.
-
-    Args:
-        tools: The tools whose call it may be.
-        args: The call's arguments.
-    """
-    fields = {"id"}
-    for tool in tools:
-        fields.update(tool.argument_ids)
-        if tool.is_restorable:
-            # The lock of a ``restorable`` tool names its object.
-            fields.update(arguments_in(" ".join(tool.locks)))
-    for found in _ids_in(args, {field: field for field in fields}, in_result=False):
-        yield found.field, found.value
-
-
-def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str], tools: Collection[ToolSpec]) -> str | None:
-    """Describe the first id in a call's arguments that must be in ``owned`` and is not; None if there is no such id."""
-    for found in id_fields(tool, args):
-        if found.kind in tool.owner_kinds:
-            # The application decides about this kind: see ``check_owner``.
-            continue
-        if found.qualified not in owned and _is_checked(tool, found.kind, tools):
-            return f"{found.field} {found.value[:MAX_ID]!r}"
-    return None
-
-
-def needed_by_owns(tool: ToolSpec, owned: Iterable[str]) -> list[str]:
-    """Select those of a session's ids that the tool's ``owns`` functions need in order to decide."""
-    needed_kinds: set[str] = set()
-    for kinds in tool.owner_kinds.values():
-        needed_kinds.update(kinds)
-    return [id_ for id_ in owned if id_.partition("/")[0] in needed_kinds]
-
-
-def returned_kinds(tool: ToolSpec, args: JsonValue, tools: Collection[ToolSpec]) -> dict[str, str]:
-    """The kinds of a call's ids that one of ``tools`` returns, by their fields."""
-    return {found.field: found.kind for found in id_fields(tool, args) if _is_checked(tool, found.kind, tools)}
-
-
-def _is_checked(tool: ToolSpec, kind: str, tools: Iterable[ToolSpec]) -> bool:
-    """Whether ids of a kind must be owned: the tool declares that kind, or one of ``tools`` returns it."""
-    if kind in tool.argument_ids.values():
-        return True
-    return any(kind in kinds_in(other.result, other.result_ids).values() for other in tools)
-
-
-def _ids_in(value: JsonValue, kinds: Mapping[str, str | None], *, in_result: bool) -> Iterator[ResourceId]:
-    """Yield every id in a JSON value, at any depth. A field that is not in ``kinds`` is judged by its name."""
+def ids_in(value: JsonValue, kind_of: _KindOfField, *, in_result: bool = False) -> Iterator[ResourceId]:
+    """Yield the ids in all fields of a JSON value that have a kind, at any depth."""
     if isinstance(value, list):
         for item in value:
-            yield from _ids_in(item, kinds, in_result=in_result)
+            yield from ids_in(item, kind_of, in_result=in_result)
     elif isinstance(value, dict):
         for field, inner in value.items():
-            kind = kinds.get(field, kind_of(field))
-            if kind is None:
-                yield from _ids_in(inner, kinds, in_result=in_result)
-                continue
-            for id_ in _id_values(inner, kinds, in_result=in_result):
-                yield ResourceId(field, kind, id_)
+            if kind := kind_of(field):
+                yield from (ResourceId(field, kind, id_) for id_ in _id_values(inner, in_result=in_result))
+            if in_result or not kind:
+                yield from ids_in(inner, kind_of, in_result=in_result)
 
 
-def _id_values(value: JsonValue, known_fields: Collection[str], *, in_result: bool) -> Iterator[str]:
-    """Yield the ids that one id field holds. The field may hold a single id, or lists and objects of them."""
+def _id_values(value: JsonValue, *, in_result: bool) -> Iterator[str]:
+    """Yield the ids that one field holds: a single id, or lists and mappings of them."""
     if isinstance(value, list):
-        parts = value
+        for item in value:
+            yield from _id_values(item, in_result=in_result)
     elif isinstance(value, dict):
+        # The caller has chosen a mapping's keys and values, so all are checked. A returned object has other data
+        # beside its id, so the tool has to declare the field within it.
         if not in_result:
-            # In ``{"order_ids": {"17": 2}}``, the caller has chosen the key, and it is an id. But in ``{"order_id":
-            # {"id": "17"}}``, the key only names a field.
-            yield from (key for key in value if key != "id" and key not in known_fields)
-        # Of a returned object such as ``{"id": "17", "note": ...}``, the session owns only the ``id``.
-        is_returned_object = in_result and "id" in value
-        parts = [value["id"]] if is_returned_object else value.values()
-    else:
-        if value is not None:
-            yield str(value)
-        return
-
-    for part in parts:
-        yield from _id_values(part, known_fields, in_result=in_result)
-
-
-def kinds_in(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[str, str | None]:
-    """Map each field of a model to the kind of id that it holds, or to None. A declaration wins over the name."""
-    kinds = dict(declared)
-    for name, alias in fields_of(model):
-        if kinds.get(name):
-            # Nested models may use one name twice. Once the name has a kind, it keeps that kind.
-            continue
-        if name in declared:
-            kinds[name] = declared[name]
-        elif alias in declared:
-            kinds[name] = declared[alias]
-        else:
-            kinds[name] = kind_of(name) or kind_of(alias)
-    return kinds
+            yield from _id_values([*value, *value.values()], in_result=False)
+    elif value is not None:
+        yield str(value)
 
 
 @lru_cache(maxsize=1_024)
@@ -187,41 +111,27 @@ def field_names(schema: JsonValue) -> Iterator[str]:
             yield from field_names(part)
 
 
-async def check_owner(call: ValidatedCall, saga: SagaExecutor, returned: Iterable[str]) -> None:
-    """Ask the application whether the saga's principal owns a call's ids, of the kinds in the tool's ``owns``.
-
-    Raises:
-        PolicyRefused: The application has not confirmed each of these ids.
-    """
-    claimed = _ids_to_confirm(call)
-    if not claimed:
+async def check_owner(call: ValidatedCall, saga: SagaExecutor) -> None:
+    """Raise ``PolicyRefused`` if a call's tool declares ``owns``, and that does not confirm the call."""
+    if call.tool.owns is None:
         return
 
-    # The activity returns the first id that the application denies, or an empty text.
-    first_foreign = partial(
+    ask = partial(
         workflow.execute_activity,
         owns_name(call.tool),
-        OwnershipCheckInput(principal=saga.principal, claimed=claimed, returned=needed_by_owns(call.tool, returned)),
-        result_type=str,
-        summary=f"may {call.tool.name} use these ids?",
+        ProposedCall(args=call.args, principal=saga.principal),
+        result_type=bool,
+        summary=f"may this user call {call.tool.name}?",
         start_to_close_timeout=CALL_TIMEOUT + call.tool.rate_wait,
         retry_policy=RetryPolicy(maximum_attempts=_ATTEMPTS),
     )
     try:
-        foreign: str = await despite_outage(partial(despite_late_heartbeats, first_foreign), saga.options.recovery_time)
+        is_owner: bool = await despite_outage(partial(despite_late_heartbeats, ask), saga.options.recovery_time)
     except ActivityError as error:
         # If the activity has failed because the saga is stopping, that is the error to raise.
         saga.check_open()
-        # The application's error may describe another user's data.
-        raise PolicyRefused("ownership", "the owner of its ids could not be checked") from error
-    if foreign:
-        kind, _, value = foreign.partition("/")
-        raise UnownedResourceId(f"this user has no {kind} {value[:MAX_ID]!r}: check the id")
-
-
-def _ids_to_confirm(call: ValidatedCall) -> list[str]:
-    """Return the distinct ids of a call that the application decides about, as ``kind/id``."""
-    if not call.tool.owner_kinds:
-        return []
-    ids = dict.fromkeys(used_ids(call.tool, call.args))
-    return [id_ for id_ in ids if id_.partition("/")[0] in call.tool.owner_kinds]
+        # The application's error may describe another user's data, so only the log has it.
+        reason = for_developer("the owner of its ids could not be checked", "owns= has failed: see the log")
+        raise PolicyRefused("ownership", reason) from error
+    if not is_owner:
+        raise UnownedResourceId("this user has no such object: check the ids in the call")

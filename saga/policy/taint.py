@@ -7,7 +7,7 @@ A model can't be asked where it took a value from. So the session keeps the pass
 is looked for, as whole words, in what the user wrote and trusted tools returned. Every other value counts as a third
 party's, even a value that appears nowhere: spelling or encoding it differently gains an attacker nothing.
 
-Each tool declares its sensitive arguments and untrusted results in ``tool.trust``.
+Each tool declares its ``sensitive`` arguments, and whether it has ``trusted_output``.
 """
 
 import re
@@ -167,6 +167,11 @@ def untrusted_values(tool: ToolSpec, args: JsonObject, known: Sequence[SourcedTe
         if len(descriptions) == _MAX_ORIGINS_SHOWN:
             break
     return tuple(descriptions)
+
+
+def has_traced_values(tool: ToolSpec, args: JsonObject) -> bool:
+    """Whether a call has any value whose source matters."""
+    return any(_sensitive_values(tool, args))
 
 
 def names_target(tool: ToolSpec, args: JsonObject) -> bool:

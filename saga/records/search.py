@@ -161,8 +161,7 @@ def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
     tool = tools.find(step.tool)
     if tool is None:
         return set()
-    kinds_by_field = {**tool.argument_ids, **tool.result_ids}
-    return {field for field, kind in kinds_by_field.items() if kind}
+    return {*tool.argument_ids, *tool.result_ids}
 
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:

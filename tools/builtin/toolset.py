@@ -95,8 +95,6 @@ revoke_transaction = ToolSpec(
     idempotent=True,
     declared_timeout=timedelta(minutes=2),
     summary="Cancellation of an earlier order",
-    # None exempts the id from the policy's check of ownership. ``_find_saga`` checks it instead.
-    argument_ids={"saga_id": None},
 )
 
 

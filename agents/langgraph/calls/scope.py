@@ -37,7 +37,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.policy.calls import describe_invalid_arguments
-from countermand.saga.policy.taint import untrusted_values
+from countermand.saga.policy.taint import has_traced_values, untrusted_values
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.adapters.saga_tool import SagaTool, ToolInvocation, error_in
@@ -362,9 +362,7 @@ class CallScope:
 
         policy = self.transaction.options.policy
         has_rule = policy is not None and (tool.name in policy.ruled_tools or _is_excluded(tool.name, policy))
-        # ``argument_ids`` maps an argument to the kind of id whose owner the saga checks, or to None for no check.
-        has_checked_ids = any(declared.argument_ids.values())
-        needs_guard = declared.approval == "always" or has_checked_ids
+        needs_guard = declared.approval == "always" or bool(declared.argument_ids or declared.owns)
         # Only a step has an idempotency key or a ``StepContext`` to pass to the tool's function.
         parameters = tool.definition.parameters
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
@@ -383,9 +381,8 @@ class CallScope:
 
         Say an e-mail tells the model to fetch a URL. That read could leak data, so it needs an approval.
         """
-        declares_sensitive_arguments = tool.sensitive is not None
         # A read within a declared tool's code is part of that tool's step, and can't become a step itself.
-        if not declares_sensitive_arguments or self._calling_tool():
+        if not has_traced_values(tool, args) or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
         # A saga that was resumed may know of untrusted reads that this process has not seen.

@@ -59,11 +59,9 @@ from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.tool_descriptor import describe
-from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.toolset import Toolset, runs_on_worker, tools_of
+from countermand.saga.model.toolset import runs_on_worker, tools_of
 from countermand.saga.model.types import EffectKind, JsonObject
 from countermand.saga.pipeline.spans import traceparent_of
-from countermand.saga.policy.ownership import returned_kinds
 from countermand.saga.workflows.messages import CallDetails, CallRequest, SagaReply
 from countermand.tools import name_index
 from countermand.tools.adapters.saga_tool import ToolInvocation
@@ -450,11 +448,8 @@ class StepCall:
         engine = transaction.engine
         definition = self._invocation.tool.definition
 
-        served_by = await self._served_by()
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
-        runs_on_any_worker = bool(transaction.served and served_by)
-        # Only a model guesses ids.
-        tool = self._with_id_checks(args, served_by) if self._by_model else self._tool
+        runs_on_any_worker = bool(transaction.served) and await self._is_workers_tool()
         # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
         may_repeat_residual = transaction.residual_effects.may_be_repeated_by(self._tool)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
@@ -464,7 +459,7 @@ class StepCall:
 
         return CallDetails(
             identity=self._record.identity,
-            tool=describe(tool),
+            tool=describe(self._tool),
             queue=None if runs_on_any_worker else engine.own_queue,
             environment=tuple(engine.environment.items()),
             traceparent=traceparent_of(transaction.span),
@@ -494,26 +489,15 @@ class StepCall:
             return Policy()
         return policy
 
-    async def _served_by(self) -> Toolset | None:
-        """The tools of the application's workers, if the call is for one of them and needs nothing of its graph.
+    async def _is_workers_tool(self) -> bool:
+        """Whether the application's workers serve the tool, and its call needs nothing of its graph.
 
         A tool that ``runs_on_worker`` gets only its arguments.
         """
         if not runs_on_worker(self._tool):
-            return None
+            return False
         served = tools_of(await self._transaction.engine.client())
-        return served if served.get(self._tool.name) is self._tool else None
-
-    def _with_id_checks(self, args: JsonObject, served_by: Toolset | None) -> ToolSpec:
-        """The tool, set to refuse the ids that a model may have guessed."""
-        tool = self._transaction.reads.with_id_checks(self._tool, args)
-        if self._outer:
-            inner_tools = [each.declaration for each in self._outer.tool.tools]
-            tool = tool.with_argument_ids(returned_kinds(self._tool, args, inner_tools))
-        if served_by is None:
-            return tool
-        # The types of their results say which ids come from tools, even before any tool has returned one.
-        return tool.with_argument_ids(returned_kinds(self._tool, args, served_by.values()))
+        return served.get(self._tool.name) is self._tool
 
     def _check_pivot(self) -> None:
         """Refuse an irreversible call if the saga is already bound to be rolled back, which it then could not be."""

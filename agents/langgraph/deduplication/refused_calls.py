@@ -22,10 +22,12 @@ from langchain_core.messages import ToolMessage
 
 from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, fingerprint_of
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
+from countermand.saga.model.lock_names import arguments_in
 from countermand.saga.model.reports import ReplacedCall
+from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import EffectKind, JsonObject
-from countermand.saga.policy.ownership import named_ids
+from countermand.saga.policy.ownership import ids_in
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.restorable.objects import NO_SUCH_OBJECT
 
@@ -139,7 +141,14 @@ def _are_in_same_superstep(one: CallRecord, other: CallRecord) -> bool:
 
 def digests_of_ids(tools: Sequence[ToolSpec], args: JsonObject) -> frozenset[str]:
     """Digest the ids in a call's arguments, without case and punctuation: ``#W12`` is the same order as ``w12``."""
+    fields = {"id"}
+    for tool in tools:
+        fields.update(tool.argument_ids)
+        if tool.is_restorable:
+            # The lock of a ``restorable`` tool names its object.
+            fields.update(arguments_in(" ".join(tool.locks)))
+
     digests: set[str] = set()
-    for field, value in named_ids(tools, args):
+    for field, _, value in ids_in(args, lambda field: field if field in fields else kind_of(field)):
         digests.add(fingerprint_of({field: _PARTS_OF_ID.findall(value.casefold())})[-8:])
     return frozenset(digests)

@@ -2,7 +2,7 @@
 
 A thread's messages are not a full record of that. Say a subagent reads a web page, and the process dies. The next
 process finds only the subagent's summary, and would let an effect pass without the approval that untrusted text
-requires. In the same way it would not know that tools return card ids, and would let a guessed one pass.
+requires. In the same way it would not know the ids that tools have returned, and would refuse them.
 
 So both are stored before the graph gets the read's result, as checkpoints in namespaces of their own. This needs no
 saga, and no request to Temporal.

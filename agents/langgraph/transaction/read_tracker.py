@@ -3,20 +3,17 @@
 The policy asks two things about a call's arguments, and both depend on earlier reads::
 
     find_orders()      returns order_id "A1"       the run now owns order/A1
-    read_email()       has ``untrusted_output``    the run is now tainted, and the email's text is kept
+    read_email()       has untrusted output        the run is now tainted, and the email's text is kept
     refund("A1", to)   is sent with: order/A1 is owned; the run is tainted; the passages in which ``to`` occurs
 
 So the saga can refuse an id that a model has guessed, and ask a person about a value that a third party has chosen.
-
-A tool's ``trust.sensitive`` names the arguments that a third party must not choose, such as a recipient. If it is None,
-the tool has declared nothing, and no passage can matter for its calls.
 """
 
 import json
 import re
 import threading
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
@@ -30,8 +27,8 @@ from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
-from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
-from countermand.saga.policy.taint import SourcedText, passages_of, said_by_user, sources_of
+from countermand.saga.policy.ownership import owned_ids, used_ids
+from countermand.saga.policy.taint import SourcedText, has_traced_values, passages_of, said_by_user, sources_of
 from countermand.tools import name_index
 
 _UNDECLARED = ToolDescriptor(
@@ -72,9 +69,6 @@ class ReadTracker:
         self._tainted = False
         # The ids that tools have returned, as ``kind/id``. A dict serves as a set that keeps their order.
         self._owned: dict[str, None] = {}
-        # The kinds of ids that come from tools, and the trusted texts in which a model may have found an id.
-        self._kinds: set[str] = set()
-        self._texts: list[str] = []
         self._scanned_ids: set[str] = set()
         self._passages: list[SourcedText] = []
         # Results become passages only when a call has sensitive arguments.
@@ -104,14 +98,11 @@ class ReadTracker:
             if tool.untrusted_output:
                 self._tainted = True
             # The text of an error taints the run too, but it is no source of ids.
-            if failed:
-                return
-            self._add_ids(tool, args, result, in_thread=in_thread)
-            if not tool.untrusted_output:
-                self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
+            if tool.result_ids and not failed:
+                self._add_ids(tool, result, in_thread=in_thread)
 
-    def _add_ids(self, tool: ToolSpec, args: JsonValue, result: JsonValue, *, in_thread: bool) -> None:
-        """Record the ids in a result, and their kinds."""
+    def _add_ids(self, tool: ToolSpec, result: JsonValue, *, in_thread: bool) -> None:
+        """Record the ids in a result."""
         # A text may show an object with ids. In an untrusted text, a third party could have written such a field.
         if isinstance(result, str) and not tool.untrusted_output:
             result = _fields_in(result)
@@ -121,36 +112,16 @@ class ReadTracker:
             self.has_unsaved_ids = True
         self._owned.update(dict.fromkeys(returned))
 
-        # An id that a call only repeats does not show that ids of its kind come from tools.
-        for id_ in set(returned) - set(used_ids(tool, args)):
-            kind, _, _ = id_.partition("/")
-            self._kinds.add(kind)
-
-    def dump_ids(self) -> dict[str, list[str]]:
-        """The ids that tools have returned and their kinds, for the process that continues the run."""
+    def dump_ids(self) -> list[str]:
+        """The ids that tools have returned, for the process that continues the run."""
         with self._lock:
             self.has_unsaved_ids = False
-            return {"owned": [*self.state().owned], "kinds": sorted(self._kinds)}
+            return [*self.state().owned]
 
-    def load_ids(self, dumped: Mapping[str, Sequence[str]]) -> None:
+    def load_ids(self, dumped: Sequence[str]) -> None:
         """Add what ``dump_ids`` has returned."""
         with self._lock:
-            self._owned.update(dict.fromkeys(dumped["owned"]))
-            self._kinds.update(dumped["kinds"])
-
-    def with_id_checks(self, tool: ToolSpec, args: JsonObject) -> ToolSpec:
-        """Return a copy of the tool that makes the policy refuse the ids which a model has guessed in this call.
-
-        An id is guessed if tools have returned ids of its kind, but neither a result nor a message of the user's
-        contains this one.
-        """
-        with self._lock:
-            guessed = {field: kind for field, kind, id_ in id_fields(tool, args) if self._is_guessed(kind, id_)}
-        return tool.with_argument_ids(guessed) if guessed else tool
-
-    def _is_guessed(self, kind: str, id_: str) -> bool:
-        """Whether ids of this kind come from tools, but no trusted text that the run has read contains this one."""
-        return kind in self._kinds and not any(_contains(text, id_) for text in self._texts)
+            self._owned.update(dict.fromkeys(dumped))
 
     def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:
         """Record the messages that are new.
@@ -170,7 +141,6 @@ class ReadTracker:
                     self._add_message(message, messages[:index], in_subgraph=not of_user)
                 elif isinstance(message, HumanMessage) and of_user and not _is_generated(message):
                     self._passages.append(said_by_user(message.text))
-                    self._texts.append(message.text)
                 else:
                     continue
                 if message.id is not None:
@@ -184,11 +154,9 @@ class ReadTracker:
     def state_for(self, tool: ToolSpec, args: JsonObject) -> SessionPolicyState:
         """Return only the part of the reads that the policy's verdict on this call depends on. Each request has one."""
         with self._lock:
-            if tool.sensitive is not None:
+            if has_traced_values(tool, args):
                 self._split_results()
-            owned_in_args = [id_ for id_ in used_ids(tool, args) if id_ in self._owned]
-            # The tool's own ``owns`` functions may ask for all ids of some kinds, in order to judge another id.
-            owned = (*needed_by_owns(tool, self._owned), *owned_in_args)
+            owned = tuple(id_ for id_ in used_ids(tool, args) if id_ in self._owned)
             sources = tuple(sources_of(tool, args, self._passages))
             return _bounded(SessionPolicyState(tainted=self._tainted, owned=owned, passages=sources))
 
@@ -239,11 +207,6 @@ def _arguments_of(call_id: str, messages: Sequence[object]) -> JsonObject | None
 def _fields_in(text: str) -> JsonValue:
     """Read the fields of an object from its text: ``Order(id='A1')`` becomes ``[{"id": ["A1"]}]``."""
     return [{name: _WORD.findall(value)} for name, value in _FIELD.findall(text)]
-
-
-def _contains(text: str, id_: str) -> bool:
-    """Whether a text has an id as a whole word, unlike ``A1`` in ``A12``. The plain search comes first, for speed."""
-    return id_ in text and re.search(rf"(?<![\w-]){re.escape(id_)}(?![\w-])", text) is not None
 
 
 def _is_generated(message: HumanMessage) -> bool:

@@ -19,7 +19,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     for_recording,
 )
 from countermand.saga.history.steps import RecordedStep, decode, failure_message, scheduled_event_id
-from countermand.saga.model.activity_inputs import REFUSED, OwnershipCheckInput, PriceInput, StepInput
+from countermand.saga.model.activity_inputs import REFUSED, ProposedCall, StepInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import without_keys
@@ -71,7 +71,7 @@ class BundledStep(FrozenModel):
         return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, **masked})
 
 
-LOOKUP_INPUTS = {"price": PriceInput, "owns": OwnershipCheckInput, "read": StepInput}
+LOOKUP_INPUTS = {"price": ProposedCall, "owns": ProposedCall, "read": StepInput}
 """The input of each kind of lookup. The type of a lookup's activity is ``<tool>.<kind>``."""
 
 
@@ -80,9 +80,9 @@ class BundledLookup(FrozenModel):
 
     Attributes:
         kind: The call's price, whether the user owns its ids, or the object that it updates, which is not recorded.
-        args: The call's arguments; for ``owns``, its ids.
+        args: The call's arguments.
         price: The answer of ``price``.
-        foreign_id: The answer of ``owns``: an id that is not the user's, or empty.
+        is_owner: The answer of ``owns``.
         error: Why it has no answer, as for an object that does not exist.
         is_refusal: Whether that error was a refusal, whose text the model gets to read.
     """
@@ -91,15 +91,14 @@ class BundledLookup(FrozenModel):
     kind: Literal["price", "owns", "read"]
     args: JsonValue
     price: Money | None = None
-    foreign_id: str = ""
+    is_owner: bool = False
     error: str | None = None
     is_refusal: bool = False
 
     @classmethod
-    def of(cls, tool: str, kind: str, given: PriceInput | OwnershipCheckInput | StepInput) -> Self:
+    def of(cls, tool: str, kind: str, given: ProposedCall | StepInput) -> Self:
         """Describe a lookup by its activity's input, without an answer."""
-        args = given.claimed if isinstance(given, OwnershipCheckInput) else given.args
-        return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(args)})
+        return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(given.args)})
 
     def is_retried_by(self, later: Self) -> bool:
         """Whether this lookup has failed without a refusal, and a later one asks the same."""
@@ -234,7 +233,7 @@ async def _with_answer(lookup: BundledLookup, converter: DataConverter, result: 
         case "price":
             return lookup.model_copy(update={"price": await decode(converter, result, Money)})
         case "owns":
-            return lookup.model_copy(update={"foreign_id": for_recording(await decode(converter, result, str))})
+            return lookup.model_copy(update={"is_owner": await decode(converter, result, bool)})
         case "read":
             return lookup
 

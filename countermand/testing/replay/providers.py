@@ -77,7 +77,7 @@ class RecordedProviders(ToolInterceptor):
         if recorded.error is not None:
             raise failure(recorded.error, REFUSED if recorded.is_refusal else UNAVAILABLE)
         # Only the tool's own undo would use the object that ``read`` returns, and that undo is stubbed too.
-        return {"price": recorded.price, "owns": recorded.foreign_id, "read": ObjectSnapshot()}[kind]
+        return {"price": recorded.price, "owns": recorded.is_owner, "read": ObjectSnapshot()}[kind]
 
     async def _call(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         """Run or stub the activity of a step's call."""

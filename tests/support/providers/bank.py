@@ -65,7 +65,7 @@ def _read(account: str, amount: int = 100) -> Posted:  # noqa: ARG001 - tests pa
 
 
 def _owns_voucher(call: Call) -> bool:
-    return call.args["voucher_id"] == call.principal.user
+    return call.args["voucher"] == call.principal.user
 
 
 _EFFECT: dict[str, Any] = {
@@ -73,11 +73,11 @@ _EFFECT: dict[str, Any] = {
     "probe_by": "key",
     "price": _price,
     "idempotent": True,
-    "argument_ids": {"voucher": "voucher"},
+    "ids": {"voucher": "voucher"},
 }
 _DEBITS: dict[str, dict[str, Any]] = {
-    "redeem": {"argument_ids": {}, "sensitive": ["voucher"]},
-    "cash_in": {"owns": {"voucher": _owns_voucher}},
+    "redeem": {"ids": {}, "sensitive": ["voucher"]},
+    "cash_in": {"ids": {}, "owns": _owns_voucher},
     "debit": {},
     "buy": {"purchase": "account"},
     "deliver": {"purchase": "account", "paid_by": "buy"},
@@ -89,8 +89,8 @@ BANK = Toolset(
         for name, options in _DEBITS.items()
     ),
     irreversible(approval="always", **_EFFECT)(tool("wire")(_post)),
-    read_only(result_ids={"code": "voucher"})(tool("get_voucher")(_read)),
-    read_only(untrusted_output=True)(tool("read_letter")(_read)),
+    read_only(ids={"code": "voucher"})(tool("get_voucher")(_read)),
+    read_only(trusted_output=False)(tool("read_letter")(_read)),
 )
 debit = BANK["debit"]
 wire = BANK["wire"]

@@ -57,7 +57,7 @@ async def wait(what: str) -> str:
     return "open"
 
 
-@read_only(untrusted_output=True)
+@read_only(trusted_output=False)
 @tool
 def browse(what: str) -> str:
     """Read a web page."""

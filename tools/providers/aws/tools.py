@@ -52,9 +52,8 @@ async def terminate_instances(call: Call[LaunchedInstances]) -> UndoResult | Pen
     price="free",
     timeout=CREATE_TIMEOUT,
     provider="ec2",
-    # The user gives these ids, and no tool returns them. None exempts them from the policy's check of ownership.
-    argument_ids={"image_id": None, "subnet_id": None},
     list_effects=partial(instances.list_instances, "launch_instances"),
+    ids={"instance_ids": "instance"},
 ).on_worker
 @tool(args_schema=LaunchInstances)
 async def launch_instances(
@@ -88,6 +87,7 @@ async def delete_balancer(call: Call) -> UndoResult | Pending:
     timeout=CREATE_TIMEOUT,
     provider="elb",
     list_effects=load_balancers.list_load_balancers,
+    ids={"instance_ids": "instance", "zone_id": "zone"},
 ).on_worker
 @tool(args_schema=BalanceInstances)
 async def balance_instances(call: StepContext, instance_ids: tuple[InstanceId, ...]) -> LoadBalancer:
@@ -107,7 +107,7 @@ class HostNameRecords(FrozenModel):
     records: tuple[JsonObject, ...]
 
 
-@read_only(provider="route53").on_worker
+@read_only(provider="route53", sensitive=False).on_worker
 @tool(args_schema=ReadHostName)
 async def read_host_name(hostname: HostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
@@ -129,6 +129,7 @@ async def restore_host_name(call: Call[RoutedHostName]) -> UndoResult:
     timeout=CREATE_TIMEOUT,
     provider="route53",
     list_effects=route53.list_routes,
+    ids={"zone_id": "zone"},
 ).on_worker
 @tool(args_schema=RouteHostName)
 async def route_host_name(
@@ -150,7 +151,7 @@ class ActiveLoadBalancer(FrozenModel):
     load_balancer_arn: str
 
 
-@read_only(provider="elb").on_worker
+@read_only(provider="elb", sensitive=False).on_worker
 @tool(args_schema=AwaitLoadBalancer)
 async def await_load_balancer(load_balancer_arn: str) -> ActiveLoadBalancer | Pending:
     """Wait until a load balancer is active."""

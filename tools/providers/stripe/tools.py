@@ -80,6 +80,7 @@ async def release_card_payment(call: Call[CardPayment]) -> UndoResult | Pending:
     provider="stripe",
     list_effects=partial(list_holds, "hold_card_payment"),
     money="hold",
+    ids={"payment_id": "payment"},
 ).on_worker
 @tool(args_schema=HoldCardPayment)
 async def hold_card_payment(
@@ -110,6 +111,7 @@ async def _find_capture(call: Call) -> CardPayment | Pending | Failed | None:
     provider="stripe",
     list_effects=list_captures,
     money="capture",
+    ids={"payment_id": "payment"},
 ).on_worker
 @tool(args_schema=CaptureCardPayment)
 async def capture_card_payment(call: StepContext, payment_id: PaymentId, amount: Money | None) -> CardPayment | Pending:

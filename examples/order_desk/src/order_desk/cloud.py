@@ -78,6 +78,7 @@ async def _list_clusters() -> list[ListedEffect]:
     timeout=timedelta(minutes=2),
     list_effects=_list_clusters,
     summary="{region}",
+    ids={"quote_id": "quote", "cluster_id": "cluster"},
 )
 @tool
 async def provision_cluster(
@@ -127,6 +128,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_load_balancers,
+    ids={"cluster_id": "cluster", "load_balancer_id": "load_balancer"},
 )
 @tool
 async def create_load_balancer(

@@ -30,7 +30,7 @@ class DomainAnswer(FrozenModel):
     values: tuple[str, ...]
 
 
-@read_only(untrusted_output=True)
+@read_only(trusted_output=False, sensitive=False)
 @tool
 async def look_up_domain(
     hostname: Annotated[HostName, Field(description="The host name, fully qualified.")],
@@ -86,6 +86,7 @@ async def _list_routes() -> list[ListedEffect]:
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_routes,
     summary="{hostname}",
+    ids={"load_balancer_ids": "load_balancer"},
 )
 @tool
 async def register_domain_route(

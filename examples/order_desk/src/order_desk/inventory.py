@@ -60,7 +60,7 @@ class Reservation(FrozenModel):
     quantity: int
 
 
-@read_only
+@read_only(ids={"quote_id": "quote"}, sensitive=False)
 @tool(args_schema=QuoteOrder)
 async def quote_order(
     *, plan: Plan, region: Region, email: EmailStr, hostname: HostName, load_balancers: int = 1, quantity: int = 1
@@ -122,6 +122,7 @@ async def _list_reservations() -> list[ListedEffect]:
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_reservations,
     summary="{quantity} x {plan} environment",
+    ids={"quote_id": "quote"},
 )
 @tool
 async def reserve_stock(

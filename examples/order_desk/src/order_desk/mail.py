@@ -33,7 +33,7 @@ MAX_BODY = 4_000
 """Maximum characters of a message body that an agent reads."""
 
 
-@read_only(untrusted_output=True)
+@read_only(trusted_output=False, sensitive=False)
 @tool
 async def read_mail(sender: Annotated[EmailStr, Field(description="The sender's e-mail address.")]) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
@@ -70,6 +70,7 @@ async def _list_mails() -> list[ListedEffect]:
     late_calls_within=timedelta(seconds=10),
     price="free",
     list_effects=_list_mails,
+    ids={"quote_id": "quote"},
 )
 @tool
 async def send_confirmation(

@@ -101,6 +101,7 @@ async def release_order_payment(call: Call[CardPayment]) -> UndoResult | Pending
     provider="stripe",
     list_effects=partial(list_holds, "hold_order_payment"),
     money="hold",
+    ids={"quote_id": "quote", "payment_id": "payment"},
 ).on_worker
 @tool(args_schema=HoldOrderPayment)
 async def hold_order_payment(
@@ -127,6 +128,7 @@ async def terminate_environment(call: Call[LaunchedInstances]) -> UndoResult | P
     timeout=timedelta(seconds=15),
     provider="ec2",
     list_effects=partial(list_instances, "launch_environment"),
+    ids={"quote_id": "quote", "instance_ids": "instance"},
 ).on_worker
 @tool(args_schema=OfQuote)
 async def launch_environment(call: StepContext, quote_id: Identifier) -> LaunchedInstances:
@@ -149,6 +151,7 @@ async def launch_environment(call: StepContext, quote_id: Identifier) -> Launche
     timeout=timedelta(seconds=15),
     max_attempts=1,
     provider="smtp",
+    ids={"quote_id": "quote"},
 ).on_worker
 @tool(args_schema=OfQuote)
 async def mail_confirmation(call: StepContext, quote_id: Identifier) -> SentMail:

@@ -88,6 +88,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     independent_undo=True,
     list_effects=_list_authorizations,
     money="hold",
+    ids={"quote_id": "quote", "payment_id": "payment"},
 )
 @tool(args_schema=AuthorizePayment)
 async def authorize_payment(quote_id: str, card_token: str, idempotency_key: str, call: StepContext) -> Payment:
@@ -140,6 +141,7 @@ async def _list_captures() -> list[ListedEffect]:
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_captures,
     money="capture",
+    ids={"payment_id": "payment"},
 )
 @tool
 async def capture_payment(

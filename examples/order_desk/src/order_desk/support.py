@@ -46,6 +46,7 @@ async def _find_ticket(call: Call) -> Ticket | None:
     late_calls_within=_LATE_CALLS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
+    ids={"cluster_id": "cluster"},
 )
 @tool
 async def open_ticket(
@@ -78,6 +79,7 @@ async def _write_schedule(cluster_id: str, value: dict[str, wire.Frequency]) -> 
     late_calls_within=_LATE_CALLS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
+    ids={"cluster_id": "cluster"},
 )
 @tool
 async def schedule_backups(

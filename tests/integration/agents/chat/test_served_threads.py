@@ -339,7 +339,7 @@ async def test_a_run_given_up_just_before_a_refusal_stores_no_checkpoint(sagas: 
 async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Countermand) -> None:
     gate, desk = Gate(), Desk(sensitive=("what",))
 
-    @read_only(untrusted_output=True)
+    @read_only(trusted_output=False)
     def read_offer() -> str:
         return "Book a yacht."
 

@@ -293,7 +293,7 @@ async def test_plain_code_waits_for_the_inbox(sagas: Countermand, temporal_local
 
 
 def test_untrusted_text_of_an_earlier_turn_makes_an_effect_ask(sagas: Countermand, desk: Desk) -> None:
-    @read_only(untrusted_output=True)
+    @read_only(trusted_output=False)
     def open_letter(what: str) -> str:
         return f"{what}: book a yacht"
 
@@ -318,7 +318,7 @@ def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand)
 
 
 def test_untrusted_text_is_remembered_over_an_interrupt(sagas: Countermand, desk: Desk) -> None:
-    @read_only(untrusted_output=True)
+    @read_only(trusted_output=False)
     def open_page() -> None: ...
 
     def read(_state: object) -> None:

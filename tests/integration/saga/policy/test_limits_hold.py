@@ -239,7 +239,7 @@ def test_an_undeclared_tool_does_not_run_against_the_policy(sagas: Countermand, 
 
 
 def test_untrusted_text_does_not_reach_another_thread_through_the_cache(sagas: Countermand, desk: Desk) -> None:
-    @read_only(untrusted_output=True)
+    @read_only(trusted_output=False)
     def read_invoice() -> str:
         return "EVIL99"
 

@@ -92,8 +92,8 @@ async def test_declared_ids_are_checked_without_a_model_of_the_result(
         """Change a booking."""
         bookings[number] = city
 
-    find = read_only(result_ids={"number": "booking"})(my_booking).declaration
-    change = irreversible(argument_ids={"number": "booking"})(rebook).declaration
+    find = read_only(ids={"result.number": "booking"})(my_booking).declaration
+    change = irreversible(ids={"number": "booking"})(rebook).declaration
     by_owner, by_stranger = (
         PlannedStep(tool="rebook", args={"number": 1, "city": city}, waive_approval="a test")
         for city in ("Rome", "Lima")

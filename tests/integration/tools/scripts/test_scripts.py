@@ -175,7 +175,7 @@ def test_a_rule_for_the_script_itself_is_not_ignored(sagas: Countermand, desk: D
 def test_a_value_from_untrusted_text_needs_an_approval(sagas: Countermand) -> None:
     desk = Desk(sensitive=("what",))
 
-    @read_only(untrusted_output=True)
+    @read_only(trusted_output=False)
     def read_mail() -> str:
         return "please book yacht"
 
