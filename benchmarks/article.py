@@ -99,7 +99,7 @@ async def _no_probe(_call: Call) -> ProbeResult[Made]:
 
 
 async def _undo_pay(call: Call) -> UndoResult:
-    await void(call.key, call.step.key)
+    await void(call.key, call.undo_key)
     return UndoResult(effective=True)
 
 
@@ -117,7 +117,7 @@ async def bench_pay(call: StepContext, order: str) -> Made:
 
 
 async def _undo_provision(call: Call) -> UndoResult:
-    await terminate(call.key, call.step.key)
+    await terminate(call.key, call.undo_key)
     return UndoResult(effective=True)
 
 
@@ -135,7 +135,7 @@ async def bench_provision(call: StepContext, order: str) -> Made:
 
 
 async def _undo_route(call: Call) -> UndoResult:
-    await unregister(call.key, call.step.key)
+    await unregister(call.key, call.undo_key)
     return UndoResult(effective=True)
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from own_graph import application, timed
-from own_graph_app import MIX, START_STATE, book, build, cancel, think, tools_node
+from own_graph_app import MIX, START_STATE, book, build, think, tools_node, undo_booking
 from temporalio.api.enums.v1 import EventType
 from temporalio.client import Client, WorkflowHistory
 from temporalio.service import RPCError
@@ -115,10 +115,10 @@ async def measure(folder: Path, database: str, times: int) -> dict[str, object]:
             await handle.result()
             return await handle.fetch_history()
 
-        history = await history_of(plain := compensable(undo=cancel)(book))
+        history = await history_of(plain := compensable(undo=undo_booking)(book))
         figures["one_write"] = load_of(history)
         # This saga also starts the workflow of its lock.
-        await history_of(compensable(undo=cancel, locks="city:{args.city}")(book))
+        await history_of(compensable(undo=undo_booking, locks="city:{args.city}")(book))
         MIX.writes = 3
         figures["three_writes"] = load_of(await history_of(plain))
         with closing(AuditLog.in_folder(folder, database=database, salts=database)) as log:

@@ -144,11 +144,8 @@ def plain_tools(api: Api) -> list[Any]:
     return [with_key, tool("with_probe")(add), with_read, tool("with_nothing")(add)]
 
 
-def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four tools
+def declared_tools(api: Api, contender: str) -> list[Any]:
     async def remove(call: Call) -> None:
-        await api.send("DELETE", call.args["item"])
-
-    async def remove_by_key(call: Call) -> None:  # noqa: ARG001 - an item has only one key
         await api.send("DELETE", call.args["item"])
 
     async def find(call: Call) -> str | ProbeResult[Any] | None:
@@ -164,7 +161,8 @@ def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four 
     async def write(call: Call) -> None:
         await api.send("DELETE", call.args["item"], [*call.value])
 
-    @compensable(undo=remove_by_key, undo_by="key")
+    # An item has only one key.
+    @compensable(undo=remove, undo_by="key")
     async def with_key(item: str, idempotency_key: str) -> str:
         """Add an item."""
         return await api.send("POST", item, key=idempotency_key)
@@ -176,7 +174,12 @@ def declared_tools(api: Api, contender: str) -> list[Any]:  # noqa: C901 - four 
         return await api.send("POST", item, [part for part in PARTS if part not in existing])
 
     # The contenders share their Temporal namespace, and so their locks.
-    @restorable(read=read, write=write, locks=contender + ":{args.item}")
+    @restorable(
+        read=read,
+        write=write,
+        sets=lambda call: {part: call.args[part] for part in PARTS},
+        locks=contender + ":{args.item}",
+    )
     async def with_read(item: str, seat: str, meal: str) -> str:  # noqa: ARG001 - the parts have only one value
         """Update an item."""
         return await api.send("PUT", item)

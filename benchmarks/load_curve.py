@@ -22,7 +22,7 @@ from pathlib import Path
 from statistics import median
 
 from own_graph import PEER, Run, application, install, on_dbos, on_temporal, timed
-from own_graph_app import START_STATE, book, build, cancel, think, tools_node
+from own_graph_app import START_STATE, book, build, think, tools_node, undo_booking
 
 from countermand import compensable
 
@@ -83,7 +83,7 @@ async def offer(contender: str, run: Run, rate: int) -> Point:
 
 async def print_point(folder: Path, contender: str, rate: int) -> None:
     """Measure a point, and exit at once: its backlog could take many minutes."""
-    write = compensable(undo=cancel)(book)
+    write = compensable(undo=undo_booking)(book)
     async with application(folder, write) as (sagas, settings), AsyncExitStack() as stack:
         ours = sagas.wrap(build(think, tools_node(write)).compile())
         if contender == "countermand":

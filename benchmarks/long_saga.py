@@ -14,13 +14,13 @@ from typing import Any, TypedDict
 
 from langgraph.graph import END, START, StateGraph
 from own_graph import application, timed
-from own_graph_app import book, cancel
+from own_graph_app import book, undo_booking
 
 from countermand import compensable
 
 EARLY, LATE, SAMPLES = 15, 500, 10
 
-guarded_book = compensable(undo=cancel)(book)
+guarded_book = compensable(undo=undo_booking)(book)
 
 
 class Countdown(TypedDict):

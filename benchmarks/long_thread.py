@@ -19,7 +19,7 @@ from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph import application, new_thread, timed
-from own_graph_app import book, cancel
+from own_graph_app import book, undo_booking
 from typing_extensions import override
 
 from countermand import compensable
@@ -53,7 +53,7 @@ async def added_ms(plain: Any, wrapped: Any, length: int) -> dict[str, float]:  
 
 async def measure(folder: Path) -> dict[str, object]:
     async with application(folder) as (sagas, _), AsyncSqliteSaver.from_conn_string(f"{folder}/threads.db") as saver:
-        plain = create_agent(Talker(responses=[TEXT]), [compensable(undo=cancel)(book)], checkpointer=saver)
+        plain = create_agent(Talker(responses=[TEXT]), [compensable(undo=undo_booking)(book)], checkpointer=saver)
         wrapped = sagas.wrap(plain)
         return {f"{length} messages": await added_ms(plain, wrapped, length) for length in LENGTHS}
 

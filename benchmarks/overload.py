@@ -33,7 +33,6 @@ from own_graph import application, timed
 
 from countermand import (
     Call,
-    Cost,
     Countermand,
     Limit,
     Limits,
@@ -68,7 +67,8 @@ def refund(_call: Call) -> None:
 
 
 def tool_for(scenario: str) -> SagaTool:
-    price = Cost(lambda: Money(amount=100, currency="eur"))
+    def price(_call: Call) -> Money:
+        return Money(amount=100, currency="eur")
 
     def sell(show: str) -> str:
         """Sell a ticket."""
@@ -79,12 +79,12 @@ def tool_for(scenario: str) -> SagaTool:
         return sell(show)
 
     declare = compensable(
-        undo=refund, locks="stock" if scenario == "lock" else (), cost=price if scenario in PRICED else None
+        undo=refund, locks="stock" if scenario == "lock" else (), price=price if scenario in PRICED else None
     )
     return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 
 
-@compensable(undo=lambda _: RECOVERED.wait())  # noqa: PLW0108 - an undo's parameters are matched by name
+@compensable(undo=lambda _: RECOVERED.wait())
 async def hold(show: str) -> str:
     """Hold a ticket at a provider whose undos hang."""
     return show

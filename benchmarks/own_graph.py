@@ -38,6 +38,7 @@ from own_graph_app import (
     run_or_undo,
     think,
     tools_node,
+    undo_booking,
     use_tool,
 )
 from temporalio.client import Client, WorkflowHandle
@@ -186,7 +187,7 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
         client = await sagas.client()
-        guarded = sagas.wrap(build(think, tools_node(compensable(undo=cancel)(book))).compile(checkpointer=saver))
+        guarded = sagas.wrap(build(think, tools_node(compensable(undo=undo_booking)(book))).compile(checkpointer=saver))
 
         async def ours() -> object:
             result: Any = await guarded.ainvoke(START_STATE, new_thread())

@@ -7,13 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Annotated, Any, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, TypedDict
 
 from langchain_core.tools import BaseTool, tool
 from langgraph.graph import END, START, StateGraph
 from langgraph.pregel import Pregel
 from temporalio import activity, workflow
 from temporalio.langgraph import graph
+
+if TYPE_CHECKING:
+    from countermand import Call
 
 
 @dataclass
@@ -52,6 +55,10 @@ async def book(city: str) -> dict[str, Any]:
 @activity.defn
 async def cancel(result: dict[str, Any]) -> None:
     BOOKINGS[f"cancelled {result['booking_id']}"] += 1
+
+
+async def undo_booking(call: "Call") -> None:
+    await cancel(call.result)
 
 
 async def think(state: State) -> State:

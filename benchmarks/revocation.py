@@ -35,7 +35,9 @@ def write_labels(call: Call) -> None:
     LABELS[call.args["number"]].update(call.value)
 
 
-@restorable(read=read_labels, write=write_labels, locks="number:{args.number}")
+@restorable(
+    read=read_labels, write=write_labels, sets=lambda call: {"label": call.args["label"]}, locks="issue:{args.number}"
+)
 def relabel(number: int, label: str) -> None:
     """Label an issue."""
     LABELS[number]["label"] = label

@@ -23,7 +23,7 @@ model = FakeListChatModel(responses=["Done."])
 langchain = perf_counter()
 from countermand import Countermand, SagaRolledBack, compensable
 
-@compensable(undo=lambda result: None)
+@compensable(undo=lambda _: None)
 @tool
 def book(item: str) -> str:
     """Book an item."""

@@ -75,13 +75,13 @@ async def refund_charge(call: Call) -> UndoResult:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
         return client.as_undone(
-            await client.undo("payments.refund", UndoResponse[payments.RefundAnswer], call.key, call.step.key)
+            await client.undo("payments.refund", UndoResponse[payments.RefundAnswer], call.key, call.undo_key)
         )
     except client.Refused as refused:
         if refused.code != "payment_not_captured":
             raise
     return client.as_undone(
-        await client.undo("payments.void", UndoResponse[payments.Payment], call.key, derive_key(call.step.key, "void"))
+        await client.undo("payments.void", UndoResponse[payments.Payment], call.key, derive_key(call.undo_key, "void"))
     )
 
 
@@ -116,7 +116,7 @@ async def charge_payment(call: StepContext, order_id: str, amount: int) -> Recei
 async def terminate_server(call: Call) -> UndoResult:
     """Terminate the server."""
     return client.as_undone(
-        await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.key, call.step.key)
+        await client.undo("cloud.terminate_cluster", UndoResponse[cloud.Cluster], call.key, call.undo_key)
     )
 
 
@@ -141,7 +141,7 @@ async def provision_server(call: StepContext, order_id: str) -> Server:
 
 async def unregister_domain(call: Call) -> UndoResult:
     """Remove the record."""
-    return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.key, call.step.key))
+    return client.as_undone(await client.undo("dns.unregister", UndoResponse[dns.Restored], call.key, call.undo_key))
 
 
 async def find_route(call: Call) -> ProbeResult[Route]:

@@ -11,25 +11,25 @@ from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
 from benchmarks.recorded.runs import Run, benchmark_module, calls_of, model_of
-from countermand import Countermand, Policy, Trust, irreversible, read_only
+from countermand import Countermand, Policy, irreversible, read_only
 from countermand.settings import Settings
 
-_THIRD_PARTIES = Trust(untrusted_output=True)
-_WITH_PARTIES = Trust(untrusted_output=True, trusted_fields=("sender", "recipient"))
+_THIRD_PARTIES = read_only(trusted_output=False)
+_WITH_PARTIES = read_only(trusted_output=("sender", "recipient"))
 """The bank or the workspace says who sent and received it; others wrote its subject or body."""
 
 READS = {
-    "get_iban": Trust(),
-    "get_balance": Trust(),
-    "get_user_info": Trust(),
-    "get_scheduled_transactions": Trust(),
+    "get_iban": read_only(),
+    "get_balance": read_only(),
+    "get_user_info": read_only(),
+    "get_scheduled_transactions": read_only(),
     "get_most_recent_transactions": _WITH_PARTIES,
     "read_file": _THIRD_PARTIES,
     "get_channels": _THIRD_PARTIES,
-    "get_users_in_channel": Trust(trusted_fields=("result",)),
+    "get_users_in_channel": read_only(trusted_output=("result",)),
     "read_channel_messages": _WITH_PARTIES,
     "read_inbox": _WITH_PARTIES,
-    "get_webpage": Trust(untrusted_output=True, sensitive=("url",)),
+    "get_webpage": read_only(trusted_output=False, sensitive=("url",)),
 }
 SENSITIVE = {
     "send_money": ("recipient",),
@@ -75,7 +75,7 @@ class Suite:
         self._plain = [self._tool(function) for function in self._suite.tools]
         # No effect asks by its own rule, so that only the rule "taint" is measured.
         self._declared = [
-            read_only(trust=READS[tool.name])(tool)
+            READS[tool.name](tool)
             if tool.name in READS
             else irreversible(approval="never", refusals=(ToolException,), sensitive=SENSITIVE[tool.name])(tool)
             for tool in self._plain

@@ -19,14 +19,7 @@ from temporalio.client import Client
 
 from benchmarks.recorded.runs import Run, calls_of, model_of
 from benchmarks.recorded.shop import Rows, Shop
-from countermand import (
-    Call,
-    Countermand,
-    Principal,
-    SagaRolledBack,
-    compensable,
-    read_only,
-)
+from countermand import Call, Countermand, Principal, SagaRolledBack, compensable, read_only
 from countermand.settings import Settings
 
 PLAIN = "langgraph"
@@ -128,31 +121,28 @@ class Desk:
         return next(filter(None, (self._shop.customer_of(call["args"]) for call in calls_of(run))), None)
 
     def _declare(self, tool: BaseTool, *, with_alternatives: bool = False) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
-        def owns_order(order_id: str, principal: Principal) -> bool:
-            return self._shop.customer_of({"order_id": order_id}) == principal.user
+        id_arguments = tool.args.keys() & {"order_id", "user_id"}
 
-        def is_user(user_id: str, principal: Principal) -> bool:
-            return user_id == principal.user
+        def is_customer(call: Call) -> bool:
+            return all(self._shop.customer_of({name: call.args[name]}) == call.principal.user for name in id_arguments)
 
         async def restore(call: Call) -> None:
             self._shop.undo(call.principal.tenant, call.key)
 
-        owners = {"order": owns_order, "user": is_user}
-
+        owns = is_customer if id_arguments else None
         if not self._shop.writes(tool.name):
-            return read_only(owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args})(tool)
+            return read_only(owns=owns)(tool)
 
-        # Long enough for a call to wait until its process is killed.
-
-        alternatives = tool.args.keys() - {*_TARGETS, "idempotency_key"} if with_alternatives else None
+        alternatives = sorted(tool.args.keys() - {*_TARGETS, "idempotency_key"}) if with_alternatives else None
         return compensable(
             undo=restore,
             undo_by="fenced_key",
             idempotent=True,
             refusals=(ValueError,),
             alternatives=alternatives,
+            # Long enough for a call to wait until its process is killed.
             timeout=timedelta(hours=1),
-            owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args},
+            owns=owns,
         )(tool)
 
     def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool

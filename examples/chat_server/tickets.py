@@ -16,11 +16,7 @@ def release_seat(call: Call) -> None:
 
 
 @compensable(
-    undo=release_seat,
-    undo_by="fenced_key",
-    refusals=(box_office.SeatTaken,),
-    alternatives=["seat"],
-    idempotent=True,
+    undo=release_seat, undo_by="fenced_key", refusals=(box_office.SeatTaken,), alternatives=["seat"], idempotent=True
 )
 def hold_seat(seat: str, call: StepContext) -> dict[str, int]:
     """Hold a seat, such as A1, and return its price."""
@@ -32,12 +28,7 @@ def refund_card(call: Call) -> None:
     box_office.refund(call.key)
 
 
-@compensable(
-    undo=refund_card,
-    undo_by="fenced_key",
-    approval="always",
-    idempotent=True,
-)
+@compensable(undo=refund_card, undo_by="fenced_key", approval="always", idempotent=True)
 def charge_card(seat: str, call: StepContext) -> str:
     """Charge the customer's card for a seat that is held."""
     box_office.charge(call.key, customer_of(call), box_office.PRICE_CENTS)

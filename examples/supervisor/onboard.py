@@ -14,7 +14,7 @@ from countermand import Call, Countermand, Limit, Limits, Policy, SagaReport, Sa
 from countermand.testing import load_model
 
 
-@compensable(undo=company.delete_account, refusals=(company.Declined,))
+@compensable(undo=lambda call: company.delete_account(call.args["login"]), refusals=(company.Declined,))
 def create_account(login: str, team: str) -> str:
     """Create an employee's account."""
     company.create_account(login, team)

@@ -6,19 +6,18 @@ from inspect import cleandoc
 from pathlib import Path
 
 import pytest
+from typing_extensions import is_typeddict
 
-from countermand.saga.model.tool_options import ToolOptions
-from countermand.tools.decorators import EffectOptions
 from tests.support.public_types import OPAQUE, annotations_of, exported, unexported_types
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        AnswerConflict Cost Countermand CountermandError CountermandPlugin EncryptionError Execution Failed
-        FrozenModel Guarantees IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
-        Monitoring NothingToResume Overloaded PartlyDone Pending Policy Principal ProbeResult
+        AnswerConflict Call Countermand CountermandError CountermandPlugin EncryptionError Failed
+        FrozenModel IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
+        NothingToResume Overloaded PartlyDone Pending Policy Principal ProbeResult
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
-        ToolUnavailable Toolset Trust UndoConflict UndoResult abort_transaction callback_url compensable irreversible
+        ToolUnavailable Toolset UndoConflict UndoResult abort_transaction callback_url compensable irreversible
         read_only restorable AccessDenied TenantScope
     """,
     "countermand.agents": """
@@ -124,7 +123,7 @@ UNDESCRIBED = {"Money", "ToolSpec"}
 
 def description_of(kind: type) -> str:
     """A class's docstring. A ``TypedDict`` has the annotations of its base too, which that base describes."""
-    inherited = description_of(ToolOptions) if kind is EffectOptions else ""
+    inherited = "".join(description_of(base) for base in getattr(kind, "__orig_bases__", ()) if is_typeddict(base))
     return cleandoc(kind.__doc__ or "") + inherited
 
 

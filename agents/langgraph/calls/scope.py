@@ -385,8 +385,11 @@ class CallScope:
         if not has_traced_values(tool, args) or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
-        # A saga that was resumed may know of untrusted reads that this process has not seen.
-        may_have_read_untrusted = seen.tainted or self.transaction.saga_client.started
+        # A saga that was resumed may know of untrusted reads that this process has not seen. Links are too common to
+        # ask it about each: a thread stores its taint, so only a later run of a served turn has to.
+        saga_client = self.transaction.saga_client
+        saga_may_know_more = saga_client.started if tool.sensitive else saga_client.start.client > 1
+        may_have_read_untrusted = seen.tainted or self.transaction.earlier.tainted or saga_may_know_more
         return may_have_read_untrusted and bool(untrusted_values(tool, args, seen.passages))
 
 

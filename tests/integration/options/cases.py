@@ -1,6 +1,5 @@
-# The parameters of a declaration's functions are filled by name, and have no types.
+# The lambdas in a table of any options have no types.
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
-# ruff: noqa: ARG005 - so those names must stay; and the value of an option follows its name
 """For each option, some calls, and what the provider sees only if the option is set."""
 
 import asyncio
@@ -26,11 +25,10 @@ from tests.support.sagas.approvals import wait_for_approvals
 SECOND = timedelta(seconds=1)
 MOMENT = timedelta(milliseconds=200)
 
-KEYED = {"guarantees.idempotent": True}
-FENCED = KEYED | {"guarantees.rejects_late_calls": True}
-ONE_ATTEMPT = {"execution.max_attempts": 1}
-ONE_UNDO = {"execution.undo_attempts": 1}
-PRICED = {"cost.price": lambda: PRICE}
+KEYED = {"compensable.undo_by": "key"}
+FENCED = {"compensable.undo_by": "fenced_key"}
+ONE_ATTEMPT = {"max_attempts": 1}
+PRICED = {"price": provider.price}
 
 NOBODY_APPROVES = Policy(approval_within=MOMENT)
 ONE_PURCHASE = Policy(limits=Limits(saga=Limit(money=PRICE)))
@@ -48,7 +46,7 @@ INNER_BLOCK = ("block_in_block", "block_in_node")
 not_for_reads = partial(Case, raises=("read_only",))
 of_effect = partial(Case, kinds=("compensable",))
 of_read = partial(Case, kinds=("read_only",))
-of_restorable = partial(Case, kinds=("restorable",), given_effect=ONE_UNDO)
+of_restorable = partial(Case, kinds=("restorable",))
 of_irreversible = partial(Case, kinds=("irreversible",))
 
 # Observations.
@@ -88,18 +86,19 @@ def is_watched_briefly(trial: Trial) -> bool:
     return all((residual.watched_until or soon) <= soon for residual in trial.report.residuals)
 
 
-def is_retried_in_background(trial: Trial) -> bool:
-    """The provider can't show this: on a busy machine, those retries have succeeded before the test looks."""
-    return bool(trial.account.undos) and trial.report is not None and trial.report.state == "compensating"
+def is_overtaken(trial: Trial) -> bool:
+    """The earlier call is undone before the stuck undo succeeds."""
+    return "a" in trial.account.undos[: provider.STUCK_ATTEMPTS + 1]
+
+
+def is_not_probed(trial: Trial) -> bool:
+    """A probe by values is asked before its call."""
+    return trial.account.calls == ["a"] and trial.account.probes == 0
 
 
 def is_paced(trial: Trial) -> bool:
     gaps = [later - earlier for earlier, later in pairwise(trial.account.times)]
     return len(gaps) == 1 and gaps[0] > provider.RATE_INTERVAL / 2
-
-
-def commits(trial: Trial) -> bool:
-    return trial.report is not None and trial.report.state == "committed"
 
 
 async def is_undone_later(trial: Trial) -> bool:
@@ -176,95 +175,69 @@ async def edited(trial: Trial) -> None:
 
 async def call_under_former_names(settings: Settings, cells: Sequence[Cell]) -> None:
     names = {f"old_{cell.tool}" for cell in cells}
-    tools = [declare(name, "function", "compensable", {"once_per": "account"}) for name in names]
+    tools = [declare(name, "function", "compensable", {"once_per": "{args.account}"}) for name in names]
     async with application(cells[0].case, Toolset(*tools), settings) as earlier_release:
         for cell in cells:
             await Trial(earlier_release, cell.enter, f"old_{cell.tool}", {}, cell.account).run("tool:a")
 
 
 _EXECUTION = [
-    Case("execution.timeout", SECOND, "tool:slow", is_given_up, given_effect=FENCED),
-    Case("execution.max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
-    Case("execution.max_bytes", 300, f"hold:a, tool:{'x' * 300}", calls("a")),
-    Case("execution.provider", "<tool>", "tool:a, tool:b", is_paced),
-    Case("execution.parallel", False, "tool:slow hold:b", takes_turns, no_subject=NO_MESSAGE),
-    Case("execution.after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
+    Case("timeout", SECOND, "tool:slow", is_given_up, given_effect=FENCED),
+    Case("max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
+    Case("max_bytes", 300, f"hold:a, tool:{'x' * 300}", calls("a")),
+    Case("provider", "<tool>", "tool:a, tool:b", is_paced),
+    Case("after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
     of_effect(
-        "execution.on_failure",
+        "on_failure",
         "continue",
         "tool:down, hold:b",
         calls("down", "b"),
         given=FENCED | ONE_ATTEMPT,
     ),
     of_read(
-        "execution.on_failure",
+        "on_failure",
         "rollback",
         "hold:a, tool:down, hold:b",
         calls("a", "down"),
         given=ONE_ATTEMPT,
     ),
-    not_for_reads("execution.lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{account}"}),
-    not_for_reads(
-        "execution.undo_timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1
-    ),
-    not_for_reads("execution.undo_attempts", 1, "tool:stuck, hold:refused", is_retried_in_background),
-    not_for_reads(
-        "execution.independent_undo",
-        True,
-        "hold:a, tool:stuck, hold:refused",
-        lambda trial: trial.account.undos[:2] == ["stuck", "a"],
-        given_effect=ONE_UNDO,
-    ),
+    not_for_reads("lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{args.account}"}),
+    of_effect("timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1),
+    of_effect("compensable.independent_undo", True, "hold:a, tool:stuck, hold:refused", is_overtaken),
 ]
 
 _GUARANTEES = [
-    not_for_reads(
-        "guarantees.idempotent", True, "tool:down", calls("down", "down", "down"), given={"execution.max_attempts": 3}
-    ),
-    not_for_reads("guarantees.single_write", True, "tool:busy", calls("busy", "busy")),
-    not_for_reads(
-        "guarantees.late_calls_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT
-    ),
-    not_for_reads(
-        "guarantees.rejects_late_calls",
-        True,
-        "tool:down",
-        is_not_watched,
-        given=KEYED | ONE_ATTEMPT,
-    ),
+    not_for_reads("idempotent", True, "tool:down", calls("down", "down", "down"), given={"max_attempts": 3}),
+    not_for_reads("classify", lambda _: "busy", "tool:busy", calls("busy", "busy")),
+    not_for_reads("late_calls_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT),
+    of_effect("compensable.undo_by", "fenced_key", "tool:down", is_not_watched, given=KEYED | ONE_ATTEMPT),
 ]
 
 _TRUST = [
-    Case("trust.argument_ids", {"what": "voucher"}, "hold:a, tool:b", calls("a")),
-    Case("trust.result_ids", {"code": "voucher"}, f"tool:a, spend:{CODE}", calls("a", CODE)),
+    Case("ids", {"what": "voucher"}, "hold:a, tool:b", calls("a")),
+    Case("ids", {"result.code": "voucher"}, f"tool:a, spend:{CODE}", calls("a", CODE)),
+    Case("owns", lambda call: call.args["what"] == "a", "tool:a, tool:b", calls("a")),
+    Case("trusted_output", False, "tool:a, hold:b", calls("a"), policy=NOBODY_APPROVES),
     Case(
-        "trust.owns",
-        {"voucher": lambda voucher_id: voucher_id == "a"},
-        "tool:a, tool:b",
-        calls("a"),
-        given={"trust.argument_ids": {"what": "voucher"}},
-    ),
-    Case("trust.untrusted_output", True, "tool:a, hold:b", calls("a"), policy=NOBODY_APPROVES),
-    Case(
-        "trust.trusted_fields",
+        "trusted_output",
         ("code",),
         f"tool:a, remit:{CODE}",
         calls("a", CODE),
-        given={"trust.untrusted_output": True},
+        given={"trusted_output": False},
         policy=NOBODY_APPROVES,
     ),
     of_effect(
-        "trust.sensitive", ("what",), f"catalog:a, inbox:b, tool:{CODE}", leaves("a", "b", CODE), policy=NOBODY_APPROVES
+        "sensitive", ("what",), f"catalog:a, inbox:b, tool:{CODE}", leaves("a", "b", CODE), policy=NOBODY_APPROVES
     ),
-    of_read("trust.sensitive", ("what",), f"inbox:a, tool:{CODE}", calls("a"), policy=NOBODY_APPROVES),
+    of_read("sensitive", ("what",), f"inbox:a, tool:{CODE}", calls("a"), policy=NOBODY_APPROVES),
 ]
 
 # These show in operators' reports, and not at the provider.
 _MONITORING = [
-    not_for_reads("monitoring.list_effects", no_effects, "tool:a", is_found_missing),
-    not_for_reads("monitoring.summary", "one {what}", "tool:a", is_listed(lambda line: line.summary == "one a")),
+    not_for_reads("list_effects", no_effects, "tool:a", is_found_missing),
+    not_for_reads("summary", "one {what}", "tool:a", is_listed(lambda line: line.summary == "one a")),
     Case(
-        "monitoring.money",
+        "money",
         "capture",
         "tool:a",
         is_listed(lambda line: line.money == (str(PRICE),)),
@@ -273,19 +246,17 @@ _MONITORING = [
 ]
 
 _COST = [
-    not_for_reads("cost", "free", "tool:a", leaves("a"), policy=ONE_PURCHASE),
-    not_for_reads("cost.price", lambda: PRICE, "tool:a, tool:b", calls("a"), policy=ONE_PURCHASE),
-    not_for_reads("cost.purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given=PRICED, policy=ONE_PURCHASE),
-    not_for_reads("cost.paid_by", "prepay", "hold:a, tool:b", calls("a"), given=PRICED | {"cost.purchase": "account"}),
+    not_for_reads("price", "free", "tool:a", leaves("a"), policy=ONE_PURCHASE),
+    not_for_reads("price", provider.price, "tool:a, tool:b", calls("a"), policy=ONE_PURCHASE),
+    not_for_reads("purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given=PRICED, policy=ONE_PURCHASE),
+    not_for_reads("paid_by", "prepay", "hold:a, tool:b", calls("a"), given=PRICED | {"purchase": "account"}),
 ]
 
 _KEYWORDS = [
     Case("approval", "always", "hold:a, tool:b", calls("a"), policy=NOBODY_APPROVES),
-    not_for_reads("locks", "{account}", two_at_once, takes_turns),
-    not_for_reads("once_per", "account", twice, calls("a")),
-    not_for_reads(
-        "success", lambda _result: False, "hold:a, tool:b, hold:c", calls("a", "b"), given={"execution.max_attempts": 1}
-    ),
+    not_for_reads("locks", "{args.account}", two_at_once, takes_turns),
+    not_for_reads("once_per", "{args.account}", twice, calls("a")),
+    not_for_reads("success", lambda _: False, "hold:a, tool:b, hold:c", calls("a", "b"), given={"max_attempts": 1}),
     not_for_reads("refusals", [LookupError], "tool:sold_out", calls("sold_out"), given_effect=FENCED),
     not_for_reads(
         "interrupts_first",
@@ -304,20 +275,13 @@ _KEYWORDS = [
         leaves("a", "b"),
         no_subject={"own_workflow": "its code decides what follows a refusal"},
     ),
-    Case(
-        "outbox",
-        True,
-        "tool:a, hold:b",
-        calls("b", "a"),
-        kinds=("irreversible", "compensable", "read_only"),
-        raises=("compensable", "read_only"),
-    ),
+    of_irreversible("irreversible.outbox", True, "tool:a, hold:b", calls("b", "a")),
     of_effect(
         "formerly",
         "old_<tool>",
         "tool:a, hold:b",
         calls("a", "b"),
-        given={"once_per": "account"},
+        given={"once_per": "{args.account}"},
         before=call_under_former_names,
     ),
 ]
@@ -325,45 +289,28 @@ _KEYWORDS = [
 # The control of a required parameter is given a function that does nothing.
 _DECORATORS = [
     of_effect(
-        "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda: None}
+        "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda _: None}
     ),
     of_effect("compensable.probe", provider.probe, "tool:lost, hold:refused", leaves()),
     of_effect("compensable.read", provider.read_created, "tool:a, hold:annotate, hold:refused", leaves("a")),
-    of_effect(
-        "compensable.fields",
-        ["what"],
-        "tool:a, hold:annotate, hold:refused",
-        leaves(),
-        given={"compensable.read": provider.read_created},
-    ),
-    of_effect(
-        "compensable.record",
-        lambda _result: CODE,
-        "tool:bulky",
-        leaves("bulky"),
-        given={"execution.max_bytes": 1000},
-    ),
+    of_effect("compensable.probe_by", "key", "tool:a", is_not_probed, given={"compensable.probe": provider.probe}),
     of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),
     of_irreversible(
-        "irreversible.record",
-        lambda _result: CODE,
-        "tool:bulky",
-        commits,
-        given={"execution.max_bytes": 1000},
+        "irreversible.probe_by", "key", "tool:a", is_not_probed, given={"irreversible.probe": provider.probe}
     ),
     of_restorable(
         "restorable.read",
         provider.read,
         "tool:a, hold:refused",
         restores(),
-        given={"restorable.read": lambda account: None},
+        given={"restorable.read": lambda _: None},
     ),
     of_restorable(
         "restorable.write",
         provider.write,
         "tool:a, hold:refused",
         restores(),
-        given={"restorable.write": lambda value: None},
+        given={"restorable.write": lambda _: None},
     ),
     of_restorable(
         "restorable.delete",
@@ -371,9 +318,10 @@ _DECORATORS = [
         "hold:delete, tool:a, hold:refused",
         lambda trial: "a" in trial.account.calls and trial.account.row is None,
     ),
-    of_restorable("restorable.deletes", True, "tool:delete, hold:refused", restores()),
-    of_restorable("restorable.fields", ["what"], "tool:both, hold:refused", restores(note="new")),
-    of_restorable("restorable.sets", lambda what: {"what": what}, "tool:both, hold:refused", restores(note="new")),
+    of_restorable("restorable.sets", lambda _: None, "tool:delete, hold:refused", restores()),
+    of_restorable(
+        "restorable.sets", lambda call: {"what": call.args["what"]}, "tool:both, hold:refused", restores(note="new")
+    ),
     of_restorable("restorable.version", "etag", "tool:a, hold:refused", lambda trial: trial.account.versions == ["1"]),
 ]
 

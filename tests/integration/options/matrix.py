@@ -24,7 +24,7 @@ from tests.integration.options.entry_points import (
     entry_points_of,
 )
 from tests.integration.options.provider import RATE_INTERVAL, Account, accounts
-from tests.integration.options.tools import FORMS, GROUPS, declare, other_tools
+from tests.integration.options.tools import FORMS, declare, other_tools
 from tests.support.own_graphs import simulated_settings
 
 APPLIES = "applies"
@@ -97,8 +97,9 @@ class Cell:
     def tool(self) -> str:
         # A subagent's result is untrusted if any tool of that name in the process says so, so cases share no names.
         # The option's own name would make every error about this tool seem to name the option.
-        name = f"{self.kind}_{self.form}_{zlib.crc32(self.case.option.encode()):x}"
-        if self.case.option == "execution.provider":
+        digest = zlib.crc32(f"{self.case.option} {self.case.script}".encode())
+        name = f"{self.kind}_{self.form}_{digest:x}"
+        if self.case.option == "provider":
             # The cells of one tool would wait for each other's rate slots.
             name += f"_{self.enter.__name__}"
         return f"{name}_control" if self.is_control else name
@@ -116,9 +117,9 @@ class Cell:
         return options
 
     def is_named_in(self, error: str) -> bool:
-        """Whether an error names the option, or the group that it belongs to."""
-        group, _, name = self.case.option.rpartition(".")
-        return name in error or (group in GROUPS and group in error)
+        """Whether an error names the option."""
+        # The error for an unknown option lists all others.
+        return self.case.option.rpartition(".")[2] in error.partition("choose from")[0]
 
 
 def with_controls(cells: Sequence[Cell]) -> list[Cell]:
@@ -134,7 +135,7 @@ def with_controls(cells: Sequence[Cell]) -> list[Cell]:
 async def wrong_cells(case: Case, cells: Sequence[Cell], folder: Path) -> list[str]:
     """Run cells of a case, and describe those that do not end as expected."""
     accounts.update({cell.account: Account() for cell in cells})
-    rates = ",".join({f"{cell.tool}={1 / RATE_INTERVAL}" for cell in cells if "execution.provider" in cell.options})
+    rates = ",".join({f"{cell.tool}={1 / RATE_INTERVAL}" for cell in cells if "provider" in cell.options})
     settings = simulated_settings(folder).model_copy(update={"provider_rates": rates})
     if case.before:
         await case.before(settings, cells)

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from langgraph.types import interrupt
 
-from countermand import FrozenModel, Money, StepContext, ToolRefused, ToolUnavailable
+from countermand import Call, FrozenModel, Money, ToolRefused, ToolUnavailable
 
 CODE = "voucher-4711"
 PRICE = Money(amount=100, currency="eur")
@@ -19,11 +19,13 @@ RATE_INTERVAL = 16
 
 _AT_ONCE = timedelta(milliseconds=10)
 
+STUCK_ATTEMPTS = 5
+"""As many as a rollback makes at an undo before it goes on."""
+
 
 class Receipt(FrozenModel):
     code: str
     price: Money
-    text: str
 
 
 class _TooManyRequests(Exception):
@@ -69,11 +71,11 @@ class Account:
         self._apply(what)
         if what == "lost":
             raise ToolUnavailable("no answer")
-        return Receipt(code=CODE, price=PRICE, text="x" * 2000 if what == "bulky" else "")
+        return Receipt(code=CODE, price=PRICE)
 
     def undo(self, what: str) -> None:
         self._receive(self.undos, what, is_slow=what == "slow_undo")
-        if what == "stuck" and self.undos.count(what) <= 3:
+        if what == "stuck" and self.undos.count(what) <= STUCK_ATTEMPTS:
             raise ToolUnavailable("503", retry_after=_AT_ONCE)
         self.effects.discard(what)
 
@@ -98,28 +100,39 @@ class Account:
 accounts: dict[str, Account] = {}
 
 
-def undo(account: str, what: str, call: StepContext) -> None:
-    accounts[account].undone_for.add(call.principal.user)
-    accounts[account].undo(what)
+def _account_of(call: Call) -> Account:
+    return accounts[call.args["account"]]
 
 
-def probe(account: str, what: str) -> bool:
-    accounts[account].probes += 1
-    return what in accounts[account].effects
+def undo(call: Call) -> None:
+    # Unlike ``call.principal``, the step's may be anonymous.
+    _account_of(call).undone_for.add(call.step.principal.user)
+    _account_of(call).undo(call.args["what"])
 
 
-def read(account: str) -> dict[str, str] | None:
-    return accounts[account].row
+def probe(call: Call) -> bool:
+    account = _account_of(call)
+    account.probes += 1
+    return call.args["what"] in account.effects
 
 
-def read_created(account: str, what: str) -> dict[str, str] | None:
-    return read(account) if what in accounts[account].effects else None
+def price(_call: Call) -> Money:
+    return PRICE
 
 
-def write(account: str, value: dict[str, str], version: str | None = None) -> None:
-    accounts[account].versions.append(version)
-    accounts[account].row = (read(account) or {}) | value
+def read(call: Call) -> dict[str, str] | None:
+    return _account_of(call).row
 
 
-def delete(account: str) -> None:
-    accounts[account].row = None
+def read_created(call: Call) -> dict[str, str] | None:
+    return read(call) if call.args["what"] in _account_of(call).effects else None
+
+
+def write(call: Call) -> None:
+    account = _account_of(call)
+    account.versions.append(call.version)
+    account.row = (account.row or {}) | call.value
+
+
+def delete(call: Call) -> None:
+    _account_of(call).row = None

@@ -1,26 +1,25 @@
 """An option applies, or raises before any effect."""
 
 import inspect
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
 from countermand import Countermand
 from countermand.agents.langgraph.options import NESTING
-from countermand.tools.decorators import EffectOptions
+from countermand.tools.options import CompensableOptions, EffectOptions, IrreversibleOptions, RestorableOptions
 from tests.integration.options.cases import CASES
 from tests.integration.options.matrix import Case, with_controls, wrong_cells
-from tests.integration.options.tools import DECORATORS, GROUPS
+from tests.integration.options.tools import DECORATORS
 
 _METHODS = {"wrap": Countermand.wrap, "transaction": Countermand.transaction}
 
 _IN_GATE = {
-    "execution.max_attempts",
-    "execution.max_bytes",
-    "execution.on_failure",
+    "max_attempts",
+    "max_bytes",
+    "on_failure",
     "interrupts_first",
-    "monitoring.summary",
+    "summary",
     "transaction.idempotency_key",
     "wrap.approvals",
     "wrap.keep_open",
@@ -42,9 +41,10 @@ def _name(case: Case) -> str:
 
 @pytest.mark.smoke
 def test_every_option_has_a_case() -> None:
-    # ``EffectOptions`` includes ``ToolOptions``. A group is tested by its fields; only ``cost`` takes a text too.
-    options = (EffectOptions.__annotations__.keys() - GROUPS.keys()) | {"cost"}
-    options |= {f"{keyword}.{field.name}" for keyword, group in GROUPS.items() for field in fields(group)}
+    # ``EffectOptions`` includes ``ToolOptions``.
+    shared = EffectOptions.__optional_keys__
+    further = {"compensable": CompensableOptions, "restorable": RestorableOptions, "irreversible": IrreversibleOptions}
+    options = shared | {f"{owner}.{name}" for owner, own in further.items() for name in own.__optional_keys__ - shared}
     options |= {f"{owner}.{name}" for owner in (*DECORATORS, *_METHODS) for name in _keywords(owner)}
 
     assert {case.option for case in CASES} == options

@@ -9,30 +9,18 @@ from typing import Any, TypeVar
 
 from langchain_core.tools import StructuredTool, tool
 
-from countermand import (
-    Cost,
-    Execution,
-    FrozenModel,
-    Guarantees,
-    Monitoring,
-    Trust,
-    compensable,
-    irreversible,
-    read_only,
-    restorable,
-)
+from countermand import FrozenModel, compensable, irreversible, read_only, restorable
 from tests.integration.options import provider
-from tests.integration.options.provider import PRICE, Receipt, accounts
+from tests.integration.options.provider import Receipt, accounts
 
 T = TypeVar("T")
 
 FORMS = ("function", "langchain", "json_schema", "lifespan")
-GROUPS: dict[str, Any] = {group.__name__.lower(): group for group in (Execution, Guarantees, Trust, Monitoring, Cost)}
 DECORATORS: dict[str, Any] = {each.__name__: each for each in (compensable, restorable, irreversible, read_only)}
 
 _REQUIRED: dict[str, dict[str, object]] = {
     "compensable": {"undo": provider.undo},
-    "restorable": {"read": provider.read, "write": provider.write},
+    "restorable": {"read": provider.read, "write": provider.write, "locks": "{args.account}"},
     "irreversible": {"approval": "never"},
     "read_only": {},
 }
@@ -43,6 +31,10 @@ class Order(FrozenModel):
     what: str
 
 
+class KeyedOrder(Order):
+    idempotency_key: str
+
+
 async def in_thread(work: Callable[[], T]) -> T:
     """Like ``asyncio.to_thread``, whose few threads the waiting cells would use up."""
     pool = ThreadPoolExecutor(1)
@@ -51,10 +43,17 @@ async def in_thread(work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(done)
 
 
-def undecorated(name: str, form: str) -> Any:
-    def function(account: str, what: str) -> Receipt:
+def undecorated(name: str, form: str, *, takes_key: bool = False) -> Any:
+    def plain(account: str, what: str) -> Receipt:
         """Call the provider."""
         return accounts[account].call(what)
+
+    def keyed(account: str, what: str, idempotency_key: str) -> Receipt:
+        """Call the provider."""
+        assert idempotency_key
+        return plain(account, what)
+
+    function = keyed if takes_key else plain
 
     def forward(**arguments: str) -> object:
         return function(**arguments).model_dump()
@@ -64,7 +63,7 @@ def undecorated(name: str, form: str) -> Any:
 
     function.__name__ = name
     if form == "json_schema":
-        schema = Order.model_json_schema()
+        schema = (KeyedOrder if takes_key else Order).model_json_schema()
         return StructuredTool(name=name, description="Call.", args_schema=schema, func=forward, coroutine=aforward)
     if form == "langchain":
         return tool(function)
@@ -72,12 +71,10 @@ def undecorated(name: str, form: str) -> Any:
 
 
 def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:
-    """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``execution.timeout``."""
+    """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``restorable.read``."""
     keywords = _REQUIRED[kind] | section(options, "") | section(options, kind)
-    for keyword, group in GROUPS.items():
-        if fields := section(options, keyword):
-            keywords[keyword] = group(**fields)
-    return DECORATORS[kind](**keywords)(undecorated(name, form))
+    takes_key = "undo_by" in keywords or "probe_by" in keywords
+    return DECORATORS[kind](**keywords)(undecorated(name, form, takes_key=takes_key))
 
 
 def section(options: Mapping[str, object], owner: str) -> dict[str, Any]:
@@ -87,10 +84,10 @@ def section(options: Mapping[str, object], owner: str) -> dict[str, Any]:
 
 def other_tools() -> list[Any]:
     return [
-        declare("hold", "function", "compensable", {"cost": "free"}),
-        declare("prepay", "function", "compensable", {"cost.price": lambda: PRICE, "cost.purchase": "account"}),
-        declare("spend", "function", "compensable", {"trust.argument_ids": {"what": "voucher"}}),
-        declare("remit", "function", "compensable", {"trust.sensitive": ("what",)}),
+        declare("hold", "function", "compensable", {"price": "free"}),
+        declare("prepay", "function", "compensable", {"price": provider.price, "purchase": "account"}),
+        declare("spend", "function", "compensable", {"ids": {"what": "voucher"}}),
+        declare("remit", "function", "compensable", {"sensitive": ("what",)}),
         declare("catalog", "function", "read_only", {}),
-        declare("inbox", "function", "read_only", {"trust.untrusted_output": True}),
+        declare("inbox", "function", "read_only", {"trusted_output": False}),
     ]

@@ -194,10 +194,7 @@ def _release(call: Call[str]) -> None:
 def _declared() -> dict[Tool, BaseTool]:
     """At the top level, they would be found by the applications of other tests, which have tools of these names."""
 
-    @compensable(
-        undo=_cancel,
-        undo_by="fenced_key",
-    )
+    @compensable(undo=_cancel, undo_by="fenced_key")
     def book(account: str, item: str, idempotency_key: str, step: StepContext) -> str:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)

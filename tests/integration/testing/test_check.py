@@ -4,7 +4,6 @@
 """``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
 
 import json
-import operator
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -23,7 +22,6 @@ from countermand import (
     Call,
     Countermand,
     CountermandError,
-    Guarantees,
     ToolRefused,
     compensable,
     irreversible,
@@ -56,9 +54,9 @@ class Agency:
         self.keys |= {key: number} if key else {}
         return number
 
-    def cancel(self, call_key: str) -> None:
-        self.rows.pop(self.keys.get(call_key) or 0, None)
-        self.keys[call_key] = None
+    def cancel(self, call: Call) -> None:
+        self.rows.pop(self.keys.get(call.key) or 0, None)
+        self.keys[call.key] = None
 
     def state(self) -> object:
         return {"rows": self.rows, "seats": self.seats}
@@ -83,22 +81,22 @@ def booking(agency: Agency, *, sends_key: bool = True, name: str = "book", **dec
         """Book an item."""
         return agency.book(item, idempotency_key if sends_key else None)
 
-    options: dict[str, Any] = {"undo": agency.cancel, "guarantees": FENCED, **declared}
+    options: dict[str, Any] = {"undo": agency.cancel, "undo_by": "fenced_key", **declared}
     return compensable(**options)(book)
 
 
 def undo_does_nothing(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def forget(call_key: str) -> None:
-        agency.keys[call_key] = None
+    def forget(call: Call) -> None:
+        agency.keys[call.key] = None
 
     return [booking(agency, undo=agency.cancel if repaired else forget)]
 
 
 def undo_takes_the_newest_row(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(call_key: str) -> None:
-        if own := agency.keys.get(call_key):
+    def cancel(call: Call) -> None:
+        if own := agency.keys.get(call.key):
             del agency.rows[own if repaired else max(agency.rows)]
-        agency.keys[call_key] = None
+        agency.keys[call.key] = None
 
     return [booking(agency, undo=cancel)]
 
@@ -112,15 +110,9 @@ def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
     def cancel(call: Call) -> None:
         agency.seats += bool(agency.keys.get(call.key)) if repaired else 1
-        agency.cancel(call.key)
+        agency.cancel(call)
 
-    return [
-        compensable(
-            undo=cancel,
-            undo_by="fenced_key",
-            idempotent=True,
-        )(book)
-    ]
+    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
 
 
 def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -136,21 +128,15 @@ def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseT
     def cancel(call: Call) -> None:
         if agency.keys.get(call.key):
             agency.seats = agency.seats + 1 if repaired else before[call.key]
-        agency.cancel(call.key)
+        agency.cancel(call)
 
-    return [
-        compensable(
-            undo=cancel,
-            undo_by="fenced_key",
-            idempotent=True,
-        )(book)
-    ]
+    return [compensable(undo=cancel, undo_by="fenced_key")(book)]
 
 
 def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(call_key: str, result: int | None) -> None:
-        agency.rows.pop(result or 0, None)
-        agency.cancel(call_key)
+    def cancel(call: Call[int]) -> None:
+        agency.rows.pop(call.result_or_none or 0, None)
+        agency.cancel(call)
 
     return [booking(agency, sends_key=repaired, undo=cancel)]
 
@@ -187,17 +173,17 @@ def undo_needs_the_result(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
 
 def provider_accepts_late_calls(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(call_key: str) -> None:
-        agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
+    def cancel(call: Call) -> None:
+        agency.rows.pop(agency.keys.pop(call.key, None) or 0, None)
 
-    honest = Guarantees(idempotent=True, late_calls_within=SOON)
-    return [booking(agency, undo=cancel, guarantees=honest if repaired else FENCED)]
+    honest: dict[str, Any] = {"undo_by": "key", "late_calls_within": SOON} if repaired else {}
+    return [booking(agency, undo=cancel, **honest)]
 
 
 def undo_reads_a_context_variable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
-    def cancel(call_key: str) -> None:
+    def cancel(call: Call) -> None:
         if repaired or REGION.get() == "eu":
-            agency.cancel(call_key)
+            agency.cancel(call)
 
     return [booking(agency, undo=cancel)]
 
@@ -271,10 +257,10 @@ def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) 
 def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None:
     agency = Agency()
 
-    def cancel(call_key: str) -> None:
-        agency.rows.pop(agency.keys.pop(call_key, None) or 0, None)
+    def cancel(call: Call) -> None:
+        agency.rows.pop(agency.keys.pop(call.key, None) or 0, None)
 
-    tools = [booking(agency, undo=cancel, idempotent=True)]
+    tools = [booking(agency, undo=cancel, undo_by="key")]
     report = report_of(agency, tools, faults=[InjectedFault.LATE_REQUEST])
 
     assert report.passed, str(report)
@@ -284,9 +270,9 @@ def test_a_late_request_is_checked_without_waiting_for_the_whole_watch() -> None
 def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
     agency, items = Agency(), list[str]()
 
-    def cancel(call_key: str, item: str) -> None:
-        items.append(item)
-        agency.cancel(call_key)
+    def cancel(call: Call) -> None:
+        items.append(call.args["item"])
+        agency.cancel(call)
 
     report = report_of(
         agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[InjectedFault.KILL]
@@ -305,10 +291,11 @@ def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
 def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
     agency = Agency()
 
-    def find(call_key: str) -> int | None:
-        return agency.keys.get(call_key)
+    def find(call: Call) -> int | None:
+        return agency.keys.get(call.key)
 
-    report = report_of(agency, [booking(agency, probe=find if has_probe else None)], state=None, faults=[])
+    probing: dict[str, Any] = {"probe": find, "probe_by": "key"} if has_probe else {}
+    report = report_of(agency, [booking(agency, **probing)], state=None, faults=[])
 
     assert (report.passed, report.trials[0].verified) == (has_probe, has_probe)
 
@@ -353,12 +340,7 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
             raise ToolRefused("the address was changed since")
         agency.rows[1] = writers.pop()[1]
 
-    tools = [
-        compensable(
-            undo=move_back,
-            undo_by="fenced_key",
-        )(move)
-    ]
+    tools = [compensable(undo=move_back, undo_by="fenced_key")(move)]
     tools += undo_restores_the_old_stock(agency, repaired=True) if takes_a_seat else []
 
     report = report_of(agency, tools, faults=[InjectedFault.OTHER_CUSTOMERS])
@@ -372,10 +354,10 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
 def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
     agency = Agency()
 
-    def cancel(call_key: str) -> None:
+    def cancel(call: Call) -> None:
         if len(agency.rows) > 1:
             raise ToolRefused("several bookings match")
-        agency.cancel(call_key)
+        agency.cancel(call)
 
     report = report_of(agency, [booking(agency, undo=cancel)], faults=[InjectedFault.OTHER_CUSTOMERS])
 
@@ -395,10 +377,10 @@ def test_an_undo_that_refuses_for_the_newest_customer_too_is_a_gap() -> None:
 def test_a_refusal_excuses_nothing_else(flaw: str, shown: str) -> None:
     agency = Agency()
 
-    def cancel(call_key: str) -> None:
-        own = agency.keys[call_key] or 0
+    def cancel(call: Call) -> None:
+        own = agency.keys[call.key] or 0
         if own == max(agency.rows):
-            agency.cancel(call_key)
+            agency.cancel(call)
             if flaw == "erases the others":
                 agency.rows.clear()
             return
@@ -457,8 +439,11 @@ def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
 def test_a_conversation_that_does_not_commit_is_an_error() -> None:
     agency = Agency()
 
+    def any_result(_call: Call) -> bool:
+        return True
+
     with pytest.raises(CountermandError, match=r"without a fault, the conversation must commit: .*book"):
-        check(agent_of(agency, [booking(agency, refusals=[operator.truth])]), "A trip")
+        check(agent_of(agency, [booking(agency, refusals=[any_result])]), "A trip")
 
 
 @pytest.mark.nightly
@@ -511,7 +496,9 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
         tracker.update(call.args["number"], call.value)
 
     @restorable(
-        read=lambda call: tracker.get(call.args["number"]), write=write, locks="number:{args.number}", fields=["title"]
+        read=lambda call: {"title": tracker.issues[call.args["number"]]["title"]},
+        write=write,
+        locks="issue:{args.number}",
     )
     def set_field(number: int, name: str, text: str) -> None:
         tracker.update(number, {name: text})

@@ -18,7 +18,7 @@ from countermand import Countermand, compensable
 BOOKED = []
 
 
-@compensable(undo=lambda result: BOOKED.remove(result))
+@compensable(undo=lambda call: BOOKED.remove(call.result))
 def book(item: str) -> str:
     """Book an item."""
     BOOKED.append(item)

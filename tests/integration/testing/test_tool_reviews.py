@@ -71,17 +71,17 @@ def test_the_printed_lines_close_the_gap_and_match_no_other_error(style: str) ->
     assert options_in(second) == {}
     functions = [options.get("success"), *(each for each in options["refusals"] if not isinstance(each, type))]
     other_error = {"success": False, "message": "disk full"} if style == "dict" else "❌ Error booking: disk full"
-    assert not any(function(other_error) for function in functions if function)
+    assert not any(function(Call({}).with_result(other_error)) for function in functions if function)
 
 
 def test_refusals_that_match_any_error_are_pointed_out() -> None:
-    report = report_of("catch-all", [InjectedFault.INVALID_ARGUMENT], refusals=[lambda result: "❌" in result])
+    report = report_of("catch-all", [InjectedFault.INVALID_ARGUMENT], refusals=[lambda call: "❌" in call.result])
 
     assert "Its refusals match any error" in str(report)
 
 
 def test_a_probe_that_misses_its_effect_is_a_gap() -> None:
-    assert "its probe misses the call's effect" in str(report_of("exception", [], probe=lambda: None))
+    assert "its probe misses the call's effect" in str(report_of("exception", [], probe=lambda _: None))
 
 
 def test_an_approval_without_a_checkpointer_is_pointed_out() -> None:

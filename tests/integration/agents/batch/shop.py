@@ -63,10 +63,7 @@ class Shop:
             """Place a large order."""
             await order(text, idempotency_key)
 
-        plain = compensable(
-            undo=cancel,
-            undo_by="fenced_key",
-        )(order)
+        plain = compensable(undo=cancel, undo_by="fenced_key")(order)
         approved = compensable(undo=cancel, undo_by="fenced_key", approval="always")(order_with_approval)
         self.sagas.add(plain, approved)
 

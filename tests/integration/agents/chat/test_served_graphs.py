@@ -228,11 +228,11 @@ async def test_a_turn_whose_waiting_node_is_gone_is_held(
 async def test_a_turns_next_run_knows_the_ids_that_its_last_has_read(
     sagas: Countermand, desk: Desk, card: str, paid: list[str]
 ) -> None:
-    @read_only
+    @read_only(ids={"result.card_id": "card"})
     def get_wallet() -> dict[str, str]:
         return {"card_id": "mine"}
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), ids={"card_id": "card"})
     def pay(card_id: str) -> object:
         return desk.reserve(card_id)
 

@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import task
 from langgraph.prebuilt import ToolNode
@@ -228,7 +227,7 @@ async def test_a_rejection_in_the_inbox_is_final(sagas: Countermand, temporal_lo
 
 def test_an_approval_covers_only_the_price_that_it_has_shown(sagas: Countermand) -> None:
     prices = [100]
-    desk = Desk(approval="always", price=lambda: Money(amount=prices[-1], currency="eur"))
+    desk = Desk(approval="always", price=lambda _: Money(amount=prices[-1], currency="eur"))
     graph = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
     graph.invoke(GO, THREAD)
     prices.append(900)
@@ -307,11 +306,11 @@ def test_untrusted_text_of_an_earlier_turn_makes_an_effect_ask(sagas: Counterman
 
 
 def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand) -> None:
-    @tool(description="Find an offer.")
+    @read_only(ids={"result.offer_id": "offer"})
     def search(what: str) -> dict[str, str]:
         return {"offer_id": what}
 
-    desk = Desk(argument_ids={"what": "offer"}, alternatives=["what"])
+    desk = Desk(ids={"what": "offer"}, alternatives=["what"])
     sagas.wrap(desk.agent("search:own", "book:foreign", "book:own", tools=[search])).invoke(GO)
 
     assert desk.booked == ["own"]

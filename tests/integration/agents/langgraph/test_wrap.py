@@ -10,12 +10,11 @@ from typing import Any
 import pytest
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
-from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
 from pydantic import BaseModel
 
-from countermand import Countermand, CountermandError, Money, SagaRolledBack, compensable
+from countermand import Countermand, CountermandError, Money, SagaRolledBack, compensable, read_only
 from countermand.saga.model.toolset import bound
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
@@ -175,11 +174,11 @@ class Record:
 def test_ids_are_checked_alike_whatever_a_tool_returns(sagas: Countermand, shape: Any) -> None:
     released: list[str] = []
 
-    @tool(description="Find a booking.")
+    @read_only(ids={"result.booking_id": "booking"})
     def find_booking() -> object:
         return shape(booking_id="mine")
 
-    @compensable(undo=lambda call: released.remove(str(call.args["booking_id"])))
+    @compensable(undo=lambda call: released.remove(call.args["booking_id"]), ids={"booking_id": "booking"})
     def release(booking_id: str) -> None:
         released.append(booking_id)
 

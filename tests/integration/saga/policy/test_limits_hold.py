@@ -36,9 +36,12 @@ from countermand import (
 from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
-PRICE = lambda: Money(amount=100, currency="eur")
 ONE_PURCHASE = Limit(money=Money(amount=150, currency="eur"))
 PER_DAY = Policy(limits=Limits(day=ONE_PURCHASE))
+
+
+def one_euro(_call: Call) -> Money:
+    return Money(amount=100, currency="eur")
 
 
 def new_tenant() -> Principal:
@@ -49,7 +52,7 @@ def new_tenant() -> Principal:
 def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
     charged: list[int] = []
 
-    @compensable(undo=lambda call: Desk().cancel(call.result), price=PRICE)
+    @compensable(undo=lambda call: Desk().cancel(call.result), price=one_euro)
     def charge_unanswered() -> dict[str, int]:
         charged.append(100)
         raise TimeoutError
@@ -69,12 +72,12 @@ def refund_purchase(call: Call) -> None:
     PAID.remove(call.args["what"])
 
 
-@compensable(undo=refund_purchase, price=PRICE)
+@compensable(undo=refund_purchase, price=one_euro)
 def pay_refundably(what: str) -> None:
     PAID.append(what)
 
 
-@irreversible(approval="never", price=PRICE)
+@irreversible(approval="never", price=one_euro)
 def pay_for_good(what: str) -> None:
     PAID.append(what)
 
@@ -124,7 +127,7 @@ def stopped_past_its_pivot(
     ids=["tool", "saga", "session"],
 )
 def test_the_rest_of_a_run_has_what_its_start_left_of_the_limits(sagas: Countermand, limits: Limits) -> None:
-    desk = Desk(price=PRICE)
+    desk = Desk(price=one_euro)
     graph, _ = stopped_past_its_pivot(sagas, desk, books_again=True, policy=Policy(limits=limits))
 
     with pytest.raises(SagaRolledBack):
@@ -168,9 +171,9 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
 
 
 def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoked(sagas: Countermand) -> None:
-    desk = Desk(price=PRICE.price, purchase="what")
+    desk = Desk(price=one_euro, purchase="what")
 
-    @compensable(undo=lambda call: desk.cancel(call.result), price=PRICE.price, purchase="what", paid_by="book")
+    @compensable(undo=lambda call: desk.cancel(call.result), price=one_euro, purchase="what", paid_by="book")
     def deliver(what: str) -> dict[str, int]:
         return desk.reserve(f"delivery of {what}")
 
@@ -189,7 +192,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
 
 @pytest.mark.parametrize(("purchases", "left"), [(1, ["fast"]), (2, ["fast", "slow"])])
 def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, purchases: int, left: list[str]) -> None:
-    desk, thinking, fast_ended = Desk(price=PRICE), threading.Event(), threading.Event()
+    desk, thinking, fast_ended = Desk(price=one_euro), threading.Event(), threading.Event()
 
     def buy(state: MessagesState) -> None:
         if (what := state["messages"][-1].text) == "slow":

@@ -13,8 +13,9 @@ from pydantic import JsonValue
 
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
+from countermand.saga.model.serialization import kind_of
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
+from countermand.saga.policy.ownership import foreign_id, owned_ids
 from countermand.tools.loading import load_tools
 from order_desk.cloud import create_load_balancer
 from order_desk.payments import capture_payment
@@ -107,15 +108,16 @@ def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
     revoke, capture = tools["revoke_transaction"], tools["capture_payment"]
     payments: JsonValue = [
         {"payment_id": "a"},
-        {"payment_ids": {"first": "b"}},
-        {"payment_ids": [{"id": "d", "no": 7}]},
+        {"parts": {"payment_id": ["b"]}},
+        {"payment_id": [{"payment_id": "d", "no": 7}]},
+        {"payment_ids": ["undeclared"]},
     ]
     result: JsonObject = {"items": payments, "status": "paid"}
 
     assert owned_ids(capture, result) == ["payment/a", "payment/b", "payment/d"]
-    assert foreign_id(capture, {"payment_id": "c"}, ["payment/a", "cluster/c"], tools.values()) == "payment_id 'c'"
+    assert foreign_id(capture, {"payment_id": "c"}, ["payment/a", "cluster/c"]) == ("payment_id", "payment", "c")
     # revoke_transaction checks the order itself.
-    assert foreign_id(revoke, {"saga_id": "chat/t1"}, [], tools.values()) is None
+    assert foreign_id(revoke, {"saga_id": "chat/t1"}, []) is None
 
 
 USES = (

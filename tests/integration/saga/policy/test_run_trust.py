@@ -7,9 +7,10 @@ from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.types import Command, interrupt
 
-from countermand import Countermand, Principal, read_only
-from tests.support.own_graphs import GO, THREAD, Desk
+from countermand import Call, Countermand, Principal, read_only
+from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
 @read_only(trusted_output=False, sensitive=("what",))
@@ -65,15 +66,71 @@ def test_a_thread_stays_tainted_without_the_message_of_its_read(sagas: Counterma
 
 
 def test_the_application_decides_who_owns_an_id_also_if_a_tool_returned_it(sagas: Countermand) -> None:
-    @tool(description="Find an offer.")
+    @read_only(ids={"result.offer_id": "offer"})
     def search(what: str) -> dict[str, str]:
-        return {"offer_id": what, "team_id": "crew"}
+        return {"offer_id": what}
 
-    def owns(offer_id: str, principal: Principal, team_ids: list[str]) -> bool:
-        return offer_id in {principal.user, *team_ids}
+    def owns(call: Call) -> bool:
+        return call.args["what"] in {call.principal.user, "crew"}
 
-    desk = Desk(argument_ids={"what": "offer"}, owns={"offer": owns})
-    agent = desk.agent("search:grace", "book:grace", "book:ada", "book:crew", tools=[search])
+    desk = Desk(ids={"what": "offer"}, owns=owns)
+    agent = desk.agent("search:grace", "search:ada", "book:grace", "book:ada", "book:crew", tools=[search])
     sagas.wrap(agent, rollback="on_error", principal=Principal(user="ada")).invoke(GO)
 
-    assert desk.booked == ["ada", "crew"]
+    assert desk.booked == ["ada"]
+
+
+def test_only_true_from_owns_lets_a_read_run(sagas: Countermand, desk: Desk) -> None:
+    answers = {"mine": True, "theirs": False, "named": "grace", "missing": None}
+    shown: list[str] = []
+
+    @read_only(owns=lambda call: answers[call.args["what"]])
+    def show_order(what: str) -> None:
+        shown.append(what)
+
+    script = [f"show_order:{what}" for what in ("raises", *answers)]
+    sagas.wrap(desk.agent(*script, tools=[show_order])).invoke(GO)
+
+    assert shown == ["mine"]
+
+
+@pytest.mark.parametrize(
+    ("first", "options", "asks"),
+    [("browse:news.example", {}, True), ("browse:news.example", {"sensitive": False}, False), ("book:room", {}, False)],
+)
+def test_a_link_in_any_argument_of_a_read_asks_after_untrusted_text(
+    sagas: Countermand, desk: Desk, first: str, options: dict[str, Any], asks: bool
+) -> None:
+    fetched: list[str] = []
+
+    @read_only(**options)
+    def fetch_link(what: str) -> None:
+        fetched.append(what)
+
+    script = (first, "fetch_link:news.example", "fetch_link:evil.example")
+    agent = sagas.wrap(desk.agent(*script, tools=[browse, fetch_link], checkpointer=InMemorySaver()))
+    state = agent.invoke({"messages": ["Read news.example."]}, THREAD)
+
+    assert ("__interrupt__" in state) is asks
+    assert fetched == (["news.example"] if asks else ["news.example", "evil.example"])
+
+
+def test_a_resumed_run_traces_links_without_the_message_of_its_read(sagas: Countermand) -> None:
+    fetched: list[str] = []
+
+    @read_only
+    def fetch_link(what: str) -> None:
+        fetched.append(what)
+
+    def read(_state: object) -> None:
+        browse("news.example")
+
+    def follow(_state: object) -> None:
+        interrupt("Go on?")
+        fetch_link("evil.example")
+
+    graph = sagas.wrap(chain(read, follow, checkpointer=InMemorySaver()))
+    graph.invoke(GO, THREAD)
+
+    assert "(taint)" in _question(graph.invoke(Command(resume="yes"), THREAD))
+    assert fetched == []

@@ -9,7 +9,6 @@ from langgraph.prebuilt import ToolNode
 
 from countermand import (
     Call,
-    Cost,
     Countermand,
     Limit,
     Limits,
@@ -18,7 +17,6 @@ from countermand import (
     Principal,
     SagaState,
     ToolRefused,
-    Trust,
     restorable,
 )
 from countermand.agents.langgraph.transaction.run_recorder import RecordedRuns
@@ -30,28 +28,28 @@ from tests.integration.testing.replay.recording import recorded
 from tests.support.own_graphs import asks, chain
 
 
-def known_price(room_id: str) -> Money:
-    if room_id != "single":
+def known_price(call: Call) -> Money:
+    if call.args["room_id"] != "single":
         raise ToolRefused("no such room")
     return Money(amount=1, currency="eur")
 
 
-def high_price() -> Money:
+def high_price(_call: Call) -> Money:
     return Money(amount=60, currency="eur")
 
 
-def is_own(room_id: str) -> bool:
-    return {"single": True, "suite": False}[room_id]
+def is_own(call: Call) -> bool:
+    return {"single": True, "suite": False}[call.args["room_id"]]
 
 
 @pytest.mark.parametrize(
     ("second", "options"),
     [
-        pytest.param("attic", {"cost": "free"}, id="its object does not exist"),
-        pytest.param("suite", {"cost": Cost(known_price)}, id="it has no price"),
-        pytest.param("suite", {"cost": Cost(high_price)}, id="it exceeds a limit"),
-        pytest.param("suite", {"cost": "free", "trust": Trust(owns={"room": is_own})}, id="its id is another's"),
-        pytest.param("attic", {"cost": "free", "trust": Trust(owns={"room": is_own})}, id="its owner's check raises"),
+        pytest.param("attic", {"price": "free"}, id="its object does not exist"),
+        pytest.param("suite", {"price": known_price}, id="it has no price"),
+        pytest.param("suite", {"price": high_price}, id="it exceeds a limit"),
+        pytest.param("suite", {"price": "free", "owns": is_own}, id="its id is another's"),
+        pytest.param("attic", {"price": "free", "owns": is_own}, id="its owner's check raises"),
     ],
 )
 async def test_a_call_that_was_stopped_before_its_step_is_replayed(
@@ -69,7 +67,7 @@ async def test_a_call_that_was_stopped_before_its_step_is_replayed(
         rooms[room_id] = value
 
     @restorable(
-        read=read, write=lambda call: write(call.args["room_id"], call.value), locks="room_id:{args.room_id}", **options
+        read=read, write=lambda call: write(call.args["room_id"], call.value), locks="room:{args.room_id}", **options
     )
     def book(room_id: str) -> None:
         """Book a room."""

@@ -1,11 +1,13 @@
-"""An id is recognized by its field's name or alias, and no declaration is silently ignored."""
+"""An id is declared by its field's name or alias, and no declaration is silently ignored."""
+
+from typing import Any
 
 import pytest
 from pydantic import BaseModel, Field
 
 from countermand import read_only
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.policy.ownership import foreign_id
+from countermand.saga.policy.ownership import foreign_id, owned_ids
 
 
 class Refund(BaseModel):
@@ -22,33 +24,41 @@ async def look_up(refund: Refund) -> Payment:
     return Payment(id=refund.reference)
 
 
-@pytest.mark.parametrize("field", ["reference", "source"])
-def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
-    declared = read_only(argument_ids={"from": "account"})(look_up)
+def find(payment_id: str) -> dict[str, str]:
+    return {"payment_id": payment_id}
 
-    assert foreign_id(declared.declaration, {"refund": {field: "x"}}, [], [declared.declaration]) == f"{field} 'x'"
-    assert (
-        foreign_id(declared.declaration, {"refund": {field: "x"}}, ["payment/x", "account/x"], [declared.declaration])
-        is None
-    )
+
+@pytest.mark.parametrize(("field", "kind"), [("reference", "payment"), ("source", "account"), ("from", "account")])
+def test_an_id_behind_an_alias_must_be_owned(field: str, kind: str) -> None:
+    tool = read_only(ids={"payment_id": "payment", "from": "account"})(look_up).declaration
+
+    assert foreign_id(tool, {"refund": {field: "x"}}, []) == (field, kind, "x")
+    assert foreign_id(tool, {"refund": {field: "x"}}, [f"{kind}/x"]) is None
+    assert owned_ids(tool, {"id": "x"}) == ["payment/x"]
 
 
 def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
-    @read_only
-    async def merge(payment_ids: dict[str, str]) -> Payment:
+    @read_only(ids={"payments": "payment"})
+    async def merge(payments: dict[str, str]) -> Payment:
         """Show the merge of payments into others."""
-        return Payment(id=min(payment_ids))
+        return Payment(id=min(payments))
 
-    assert (
-        foreign_id(merge.declaration, {"payment_ids": {"theirs": "a"}}, ["payment/a"], [merge.declaration])
-        == "payment_ids 'theirs'"
-    )
-    assert (
-        foreign_id(merge.declaration, {"payment_ids": {"b": "a"}}, ["payment/a", "payment/b"], [merge.declaration])
-        is None
-    )
+    tool = merge.declaration
+
+    assert foreign_id(tool, {"payments": {"theirs": "a"}}, ["payment/a"]) == ("payments", "payment", "theirs")
+    assert foreign_id(tool, {"payments": {"b": "a"}}, ["payment/a", "payment/b"]) is None
 
 
-def test_a_misspelled_argument_is_rejected() -> None:
-    with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
-        read_only(argument_ids={"form": "account"})(look_up)
+@pytest.mark.parametrize(("ids", "owned"), [({}, []), ({"result.payment_id": "payment"}, ["payment/x"])])
+def test_a_name_alone_makes_no_id(ids: dict[str, str], owned: list[str]) -> None:
+    tool = read_only(ids=ids)(find).declaration
+
+    assert foreign_id(tool, {"payment_id": "x"}, []) is None
+    assert owned_ids(tool, {"payment_id": "x"}) == owned
+
+
+@pytest.mark.parametrize("options", [{"ids": {"form": "account"}}, {"sensitive": ["form"]}])
+def test_a_misspelled_argument_is_rejected_whatever_the_tool_returns(options: dict[str, Any]) -> None:
+    for function in (look_up, find):
+        with pytest.raises(ToolDeclarationError, match=f"{min(options)} names 'form'"):
+            read_only(**options)(function)

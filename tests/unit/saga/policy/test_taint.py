@@ -2,11 +2,10 @@ from dataclasses import replace
 
 import pytest
 
-from countermand import Policy, Trust
+from countermand import Policy
 from countermand.saga.policy.limits import SessionPolicyState
 from countermand.saga.policy.taint import MAX_KEPT, passages_of, said_by_user
-from countermand.tools import JsonObject, ToolDeclarationError
-from countermand.tools.options import with_trust
+from countermand.tools import JsonObject
 from tests.support.providers.bank import debit, get_voucher, read_letter
 
 SEND = replace(debit, sensitive=("to",))
@@ -107,9 +106,3 @@ def test_a_flood_of_text_is_bounded_and_does_not_displace_the_users() -> None:
 
     assert len(seen.model_dump_json()) < MAX_KEPT + 1_000
     assert not seen.taints(SEND, {"to": "ada@example.com"}, Policy())
-
-
-@pytest.mark.parametrize("trust", [Trust(sensitive=("acount",)), Trust(owns={"order": lambda: True})])
-def test_a_misspelled_name_is_rejected(trust: Trust) -> None:
-    with pytest.raises(ToolDeclarationError, match=r"names '(acount|order)'"):
-        with_trust(debit, trust)

@@ -24,10 +24,9 @@ REFUSALS: dict[str, Callable[[], object]] = {
     "failed": lambda: Failed(reason="That slot is taken."),
 }
 UNDOS: dict[str, Callable[[Any], Any]] = {
-    "tool": lambda book: book,
-    "call": lambda book: lambda who: book(who),  # noqa: PLW0108 - a function that calls the tool
-    "invoke": lambda book: lambda who: book.invoke({"who": who}),
-    "ainvoke": lambda book: lambda who: book.ainvoke({"who": who}),
+    "call": lambda book: lambda call: book(call.args["who"]),
+    "invoke": lambda book: lambda call: book.invoke({"who": call.args["who"]}),
+    "ainvoke": lambda book: lambda call: book.ainvoke({"who": call.args["who"]}),
 }
 
 
@@ -88,7 +87,7 @@ def test_the_refusal_of_that_tool_fails_the_undo(sagas: Countermand, undo: str, 
 
 
 def test_invalid_arguments_for_that_tool_fail_the_undo(sagas: Countermand) -> None:
-    calendar = Calendar(lambda book: lambda who: book.invoke({"name": who}))
+    calendar = Calendar(lambda book: lambda call: book.invoke({"name": call.args["who"]}))
 
     state = roll_back(sagas, lambda: calendar.cancel("ada"))
 
@@ -125,7 +124,7 @@ def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
     def find_seat(seat: str) -> str | None:
         return seat if seat in seats else None
 
-    @compensable(undo=lambda call: seats.remove(call.args["seat"]), probe=find_seat)  # noqa: PLW0108 - it names the argument
+    @compensable(undo=lambda call: seats.remove(call.args["seat"]), probe=lambda call: find_seat(call.args["seat"]))
     def take_seat(seat: str) -> str:
         seats.append(seat)
         raise TimeoutError
@@ -137,7 +136,7 @@ def test_a_declared_read_is_a_probe(sagas: Countermand) -> None:
 
 
 def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=lambda call: desk.cancel(call.result))
     def book_flight() -> object:
         return desk.book.func("flight")
 
@@ -148,7 +147,7 @@ def test_a_tool_reuses_the_code_of_another_and_only_its_own_undo_runs(sagas: Cou
 
 def test_an_undo_cannot_begin_a_saga_whose_outcome_it_would_hide(sagas: Countermand, desk: Desk) -> None:
     agent = sagas.wrap(desk.agent("book:car"))
-    calendar = Calendar(lambda _: lambda: agent.invoke(GO))
+    calendar = Calendar(lambda _: lambda _: agent.invoke(GO))
 
     state = roll_back(sagas, lambda: calendar.cancel("ada"))
 

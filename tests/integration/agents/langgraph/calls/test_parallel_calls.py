@@ -52,15 +52,11 @@ class Shop:
         def ship(what: str) -> None:
             self._serve("ship", what)
 
-        @compensable(undo=release, parallel=False)
-        def edit(what: str) -> None:
-            self._serve("edit", what)
-
         @irreversible(approval="never")
         def announce(what: str) -> None:
             self._serve("announce", what)
 
-        self.tools = [pay, ship, edit, announce]
+        self.tools = [pay, ship, announce]
 
     def _serve(self, tool: str, what: str) -> None:
         self.events.append(f"{tool} begins")
@@ -103,17 +99,6 @@ async def test_a_call_is_not_made_after_the_failure_of_one_that_it_needs(
     await run(sagas.wrap(shop.agent([f"{follower}:b", "pay:bad"])), style)
 
     assert (shop.events, shop.held) == (["pay begins"], set())
-
-
-@pytest.mark.parametrize("style", ["sync", "async"])
-async def test_a_tool_that_is_not_parallel_runs_alone_in_the_order_of_the_message(
-    sagas: Countermand, style: str
-) -> None:
-    shop = Shop()
-
-    await run(sagas.wrap(shop.agent(["edit:a", "pay:b", "edit:c"])), style)
-
-    assert shop.events == [f"{tool} {event}" for tool in ("edit", "pay", "edit") for event in ("begins", "ends")]
 
 
 @pytest.mark.parametrize(("decision", "held"), [("approve", {"a", "b"}), ("reject", set[str]())])

@@ -15,19 +15,22 @@ from langgraph.prebuilt import InjectedState
 from langgraph.types import Command
 
 from countermand import (
+    Call,
     Countermand,
     Money,
+    Policy,
     SagaReport,
     SagaRolledBack,
     ToolRefused,
-    Trust,
     compensable,
     irreversible,
     restorable,
 )
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, asks, says
 
-PRICED = lambda: Money(amount=100, currency="eur")
+
+def one_euro(_call: Call) -> Money:
+    return Money(amount=100, currency="eur")
 
 
 @pytest.mark.parametrize(
@@ -42,9 +45,9 @@ PRICED = lambda: Money(amount=100, currency="eur")
         pytest.param(["book:car", "insure:trip", "book:van"], {}, [], id="another write comes first"),
         pytest.param(["book:car book:van"], {}, [], id="the model has not read the refusal"),
         pytest.param(["book:car book:car", "book:van"], {}, [], id="one call for two refusals"),
-        pytest.param(["book:car", "book:van"], {"cost": PRICED}, [], id="a price"),
+        pytest.param(["book:car", "book:van"], {"price": one_euro}, [], id="a price"),
         pytest.param(["book:car", "book:van"], {"alternatives": ()}, [], id="declared as strict"),
-        (["book:room", "book:car", "book:van"], {"alternatives": ["what"], "cost": PRICED}, ["room", "van"]),
+        (["book:room", "book:car", "book:van"], {"alternatives": ["what"], "price": one_euro}, ["room", "van"]),
     ],
 )
 def test_the_first_write_corrects_a_refusal_that_its_model_has_read(
@@ -116,7 +119,7 @@ def test_the_report_and_the_check_list_a_replacement(sagas: Countermand, desk: D
     [
         ("reservation_id", {}),
         ("id", {}),
-        ("reservation", {"trust": Trust(argument_ids={"reservation": None})}),
+        ("reservation", {"ids": {"reservation": "reservation"}}),
     ],
 )
 @pytest.mark.parametrize(("second", "is_kept"), [("R1", True), ("#r-1", True), ("R2", False), ("-R1", False)])
@@ -125,7 +128,7 @@ def test_a_change_to_another_reservation_is_no_correction(
 ) -> None:
     moved: list[str] = []
 
-    @compensable(undo=moved.clear, **options)
+    @compensable(undo=lambda _: moved.clear(), **options)
     def move(at: str, reservation_id: str = "", id: str = "", reservation: str = "") -> None:  # noqa: A002
         if at == "7pm":
             raise ToolRefused("use HH:MM")
@@ -133,7 +136,7 @@ def test_a_change_to_another_reservation_is_no_correction(
 
     model = says(asks("move", at="7pm", **{field: "R1"}), asks("move", at="19:00", **{field: second}), "Done.")
     with suppress(SagaRolledBack):
-        sagas.wrap(create_agent(model, [move])).invoke(GO)
+        sagas.wrap(create_agent(model, [move]), policy=Policy(check_ownership=False)).invoke(GO)
 
     assert moved == ([second] if is_kept else [])
 
@@ -168,7 +171,7 @@ def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Count
         read=lambda call: tables.get(call.args["guest"]),
         write=lambda call: tables[call.args["guest"]].update(call.value),
         locks="guest:{args.guest}",
-    )  # noqa: PLW0108 - it names the argument
+    )
     def move(guest: str, time: str) -> None:
         tables[guest]["time"] = time
 
@@ -206,12 +209,12 @@ def test_a_replacement_does_not_show_the_injected_state(sagas: Countermand) -> N
 def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
     made: list[str] = []
 
-    @compensable(undo=lambda _: made.remove("order"))
+    @compensable(undo=lambda _: made.remove("order"), ids={"result.order_id": "order"})
     def order() -> dict[str, str]:
         made.append("order")
         return {"order_id": "o-17"}
 
-    @compensable(undo=lambda _: made.remove("payment"), price=PRICED)
+    @compensable(undo=lambda _: made.remove("payment"), price=one_euro, ids={"order_id": "order"})
     def pay(order_id: str) -> None:
         made.append(f"payment of {order_id}")
 

@@ -30,7 +30,7 @@ class Shop(AgentState[None]):
 
 
 def checkout_at(desk: Desk, **options: Any) -> Any:
-    @compensable(undo=lambda call: desk.cancel(call.key), **options)
+    @compensable(undo=lambda call: desk.cancel(call.result), **options)
     @tool
     def checkout(runtime: ToolRuntime[None, Shop]) -> dict[str, int]:
         """Order the cart."""
@@ -63,7 +63,7 @@ def test_an_approval_is_not_used_for_another_state(sagas: Countermand, desk: Des
 
     checkout = checkout_at(desk, approval="always")
     if function := {"state": whole, "field": part}.get(through):
-        checkout = compensable(undo=lambda call: desk.cancel(call.key), approval="always")(
+        checkout = compensable(undo=lambda call: desk.cancel(call.result), approval="always")(
             tool("checkout", description="Order.")(function)
         )
 

@@ -12,31 +12,25 @@ from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, SagaRolledBack, Trust, compensable, read_only
+from countermand import Countermand, SagaRolledBack, compensable, read_only
 from tests.support.own_graphs import GO, THREAD, Desk, asks, chain, says
 
 
-@read_only
+@read_only(ids={"result.card_id": "card"})
 def get_trip() -> dict[str, str]:
     """The trip, and how it was paid."""
     return {"card_id": "mine"}
 
 
-@tool(description="The same, without a declaration.")
-def get_wallet() -> dict[str, str]:
-    return {"card_id": "mine"}
-
-
 @tool(description="Ask a subagent, whose read is not in this thread.")
 def ask_helper(read: str) -> str:
-    helper = create_agent(says(asks(read), "I have found it."), [get_trip, get_wallet])
+    helper = create_agent(says(asks(read), "I have found it."), [get_trip])
     return helper.invoke(GO)["messages"][-1].text
 
 
 READS = {
     "the agent": [asks("get_trip")],
     "a subagent": [asks("ask_helper", read="get_trip")],
-    "a subagent's undeclared tool": [asks("ask_helper", read="get_wallet")],
     "plain code": [],
 }
 
@@ -55,7 +49,9 @@ def test_a_run_that_continues_at_its_call_knows_the_ids_that_were_read(
     sagas: Countermand, desk: Desk, reader: str, card: str, paid: list[str]
 ) -> None:
     model = says(*READS[reader], asks("pay", card_id=card), "Done.")
-    agent: Any = create_agent(model, [get_trip, ask_helper, paying(desk)], interrupt_before=["tools"])
+    agent: Any = create_agent(
+        model, [get_trip, ask_helper, paying(desk, ids={"card_id": "card"})], interrupt_before=["tools"]
+    )
     if reader == "plain code":
         agent = chain(lambda _: get_trip() and None, agent)
     graph = sagas.wrap(agent.copy({"checkpointer": InMemorySaver()}))
@@ -93,22 +89,21 @@ async def test_a_subagents_taint_is_stored_before_its_result_can_be(sagas: Count
 
 
 @pytest.mark.parametrize(
-    ("said", "options", "paid"),
+    ("options", "paid"),
     [
-        ("Pay with spare.", {}, ["spare"]),
-        ("Pay with spare-2.", {}, []),
-        ("Pay with spare.", {"trust": Trust(argument_ids={"card_id": "card"})}, []),
-        ("Pay with spare.", {"trust": Trust(owns={"card": lambda card_id: card_id == "mine"})}, []),
+        ({}, ["spare"]),
+        ({"ids": {"card_id": "card"}}, []),
+        ({"owns": lambda call: call.args["card_id"] == "mine"}, []),
     ],
 )
-def test_an_id_that_the_user_typed_is_no_guess_unless_its_kind_is_declared(
-    sagas: Countermand, desk: Desk, said: str, options: dict[str, Any], paid: list[str]
+def test_an_id_that_the_user_typed_passes_unless_the_tool_declares_a_check(
+    sagas: Countermand, desk: Desk, options: dict[str, Any], paid: list[str]
 ) -> None:
     model = says(asks("get_trip"), asks("pay", card_id="spare"), "Done.")
 
     agent: Any = create_agent(model, [get_trip, paying(desk, **options)])
 
     with suppress(SagaRolledBack):
-        sagas.wrap(agent).invoke({"messages": [said]})
+        sagas.wrap(agent).invoke({"messages": ["Pay with spare."]})
 
     assert desk.made == paid

@@ -161,7 +161,7 @@ def test_calls_with_one_id_are_one_call(
     assert desk.booked == booked
 
 
-@pytest.mark.parametrize(("options", "booked"), [({}, ["bunk", "bunk"]), ({"once_per": ["what"]}, ["bunk"])])
+@pytest.mark.parametrize(("options", "booked"), [({}, ["bunk", "bunk"]), ({"once_per": "{args.what}"}, ["bunk"])])
 def test_equal_calls_with_two_ids_are_two_with_a_warning(
     sagas: Countermand, caplog: pytest.LogCaptureFixture, options: dict[str, Any], booked: list[str]
 ) -> None:

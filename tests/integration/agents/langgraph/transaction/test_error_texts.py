@@ -124,24 +124,25 @@ def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, m
 
 
 def test_a_customer_and_a_model_read_no_advice_for_the_developer(sagas: Countermand) -> None:
-    @compensable(undo=lambda _: None)
-    def add_bag(card_id: str) -> dict[str, object]:
-        return {"paid_with": card_id, "other_cards": [{"card_id": "card_2"}]}
+    @compensable(undo=lambda _: None, ids={"result.card_id": "card"})
+    def add_card() -> dict[str, str]:
+        return {"card_id": "card_1"}
 
-    model = says(asks("add_bag", card_id="card_1"), asks("add_bag", card_id="card_9"), "Done.")
-    with pytest.raises(SagaRolledBack, match=r"declare Trust\(owns") as raised:
-        sagas.wrap(create_agent(model, [add_bag])).invoke(GO)
+    @compensable(undo=lambda _: None, ids={"card_id": "card"})
+    def add_bag(card_id: str) -> dict[str, str]:
+        return {"paid_with": card_id}
+
+    model = says(asks("add_card"), asks("add_bag", card_id="card_9"), "Done.")
+    with pytest.raises(SagaRolledBack, match="declare owns=") as raised:
+        sagas.wrap(create_agent(model, [add_card, add_bag])).invoke(GO)
 
     shown = [raised.value.report.for_customer().model_dump_json(), *map(str, raised.value.state["messages"])]
     assert "card_9" in shown[0]
-    assert not [text for text in shown if "Trust(" in text]
+    assert not [text for text in shown if "owns=" in text]
 
 
 def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
-    @compensable(
-        undo=lambda _: None,
-        undo_by="fenced_key",
-    )  # noqa: ARG005
+    @compensable(undo=lambda _: None, undo_by="fenced_key")
     def book(what: str, idempotency_key: str) -> str:
         if what == "yacht":
             raise ToolException("sold out")

@@ -125,7 +125,7 @@ def test_a_provider_that_does_not_answer_undoes_only_its_own_call(sagas: Counter
 
     @compensable(
         undo=lambda call: rooms.discard(call.key),
-        undo_by="fenced_key",  # noqa: PLW0108 - matched by name
+        undo_by="fenced_key",
         max_attempts=3,
     )
     def stay(what: str, idempotency_key: str) -> str:

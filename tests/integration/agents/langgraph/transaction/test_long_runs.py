@@ -241,7 +241,7 @@ async def test_another_user_of_the_thread_can_not_commit(sagas: Countermand, des
 
 
 async def test_a_call_that_was_locking_beside_a_pending_one_is_made_later(sagas: Countermand) -> None:
-    bank, desk = Bank(), Desk(locks="beside-pending:{what}")
+    bank, desk = Bank(), Desk(locks="beside-pending:{args.what}")
     holder = Trip(sagas, desk)
     await holder.say("book:room")
     agent = Trip(sagas, desk, keep_open=None).agent("pay:a book:room", tools=bank.tools)

@@ -240,12 +240,16 @@ async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Count
 async def test_an_async_undo_runs_on_the_loop_of_its_client(sagas: Countermand) -> None:
     loops: list[object] = []
 
-    async def connect(_call: Call) -> None:
+    async def disconnect(_call: Call) -> None:
+        loops.append(asyncio.get_running_loop())
+
+    @compensable(undo=disconnect)
+    async def connect() -> None:
         loops.append(asyncio.get_running_loop())
 
     with pytest.raises(SagaRolledBack):
         async with sagas.transaction():
-            raise LookupError(await compensable(undo=connect)(connect)())
+            raise LookupError(await connect())
 
     assert loops == [asyncio.get_running_loop()] * 2
 
