@@ -8,15 +8,17 @@ from functools import partial
 from pydantic import BaseModel, JsonValue
 from typing_extensions import override
 
-from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
+from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
 from countermand.saga.model.default_timeouts import LATE_WINDOW
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import EffectKind, FrozenModel
+from countermand.saga.model.types import EffectKind, FrozenModel, ObjectSnapshot
 from countermand.tools import ProbeAnswer
-from countermand.tools.restorable.objects import ObjectAccessors
+from countermand.tools.classifier import OutcomeClassifier
+from countermand.tools.options import AllOptions
+from countermand.tools.restorable.objects import ObjectReader
 from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import ResultSerializer
 from tests.integration.simulation.providers import STALE_FOR, providers
@@ -174,28 +176,44 @@ class _ResultsOfUpdates(ResultSerializer):
 def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
     """Its call changes an object of its own. Its reads lag like any probe, and its undo's writes may get lost."""
 
-    async def read(call: StepContext) -> dict[str, bool]:
+    async def read(call: Call) -> dict[str, bool]:
         provider = providers.get()
+        is_for_undo = call.step.key != call.key
 
         def look() -> bool:
-            is_shown = provider.search(call.step_key) is not None
-            if call.key != call.step_key and provider.find(call.step_key) and not is_shown:
+            is_shown = provider.search(call.key) is not None
+            if is_for_undo and provider.find(call.key) and not is_shown:
                 # The undo sees nothing to do. Only a later check notices the change, and no undo waits for that.
-                provider.unordered.add(call.step_key)
+                provider.unordered.add(call.key)
             return is_shown
 
-        return {"changed": await provider.request(call.key, look, latest=4, refusable=False)}
+        return {"changed": await provider.request(call.step.key, look, latest=4, refusable=False)}
 
-    async def write(call: StepContext, value: dict[str, bool]) -> None:
-        assert value == {"changed": False}
+    async def write(call: Call) -> None:
+        assert call.value == {"changed": False}
         provider = providers.get()
-        undo = partial(provider.undo, call.step_key, keyed=False, tombstone=False)
-        await provider.request(call.key, undo, latest=4, refusable=False)
+        undo = partial(provider.undo, call.key, keyed=False, tombstone=False)
+        await provider.request(call.undo_key, undo, latest=4, refusable=False)
 
-    async def sets() -> dict[str, bool]:
+    async def sets(_call: Call) -> dict[str, bool]:
         return {"changed": True}
 
-    return with_restore(tool, ObjectAccessors(read=read, write=write, sets=sets), _ResultsOfUpdates(Made))
+    options = AllOptions(read=read, write=write, sets=sets)
+    classifier = OutcomeClassifier(tool.effect, options, _ResultsOfUpdates(Made))
+    reader = ObjectReader(classifier.callback("read", read), None)
+    return _without_locks(with_restore(replace(tool, locks=("object",)), reader, write, options, classifier))
+
+
+def _without_locks(tool: ToolSpec) -> ToolSpec:
+    """No two calls share an object, so a step's key names it, and the simulation needs no table of locks."""
+    assert tool.tracking
+    read_before = tool.tracking.before
+    assert read_before
+
+    async def before(step: StepContext, args: BaseModel) -> ObjectSnapshot:
+        return await read_before(step.model_copy(update={"locks": (step.step_key,)}), args)
+
+    return replace(tool, locks=(), tracking=replace(tool.tracking, before=before))
 
 
 PENDING = (

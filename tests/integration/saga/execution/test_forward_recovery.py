@@ -104,10 +104,10 @@ def test_a_key_outlasts_more_than_three_failures(sagas: Countermand, api: FlakyA
 def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand) -> None:
     requests: list[str] = []
 
-    @compensable(undo=lambda _: None, undo_by="fenced_key", idempotent=True)
-    def overloaded(what: str) -> str:
+    @compensable(undo=lambda _: None, undo_by="fenced_key")
+    def overloaded(what: str, idempotency_key: str) -> str:
         """Ask for a retry at once."""
-        requests.append(what)
+        requests.append(f"{what} {idempotency_key}")
         raise ToolUnavailable("503", retry_after=timedelta(milliseconds=1))
 
     state = state_after(impatient, create_agent(Scripted(script=["overloaded:a"]), [overloaded]))

@@ -15,6 +15,7 @@ from countermand import (
     FrozenModel,
     SagaReport,
     SagaState,
+    StepContext,
     Toolset,
     ToolUnavailable,
     UndoResult,
@@ -69,8 +70,8 @@ class Gateway:
         async def find(_call: Call) -> Nothing | None:
             return Nothing() if self.has_landed() else None
 
-        @compensable(undo=refund, undo_by="key", idempotent=True, max_attempts=1, on_failure=on_failure)
-        async def pay() -> Nothing:
+        @compensable(undo=refund, undo_by="key", max_attempts=1, on_failure=on_failure)
+        async def pay(idempotency_key: str) -> Nothing:  # noqa: ARG001 - its undo is by key
             """Pay."""
             return self.send()
 
@@ -128,7 +129,7 @@ async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> Non
         del arrivals[0]
 
     @compensable(undo=close, probe=find, probe_by="key")
-    async def open_ticket() -> Nothing:
+    async def open_ticket(call: StepContext) -> Nothing:  # noqa: ARG001 - its probe is by key
         """Open a ticket."""
         arrivals.extend(activity.info().scheduled_time + timedelta(seconds=delay) for delay in (3, 25))
         raise ToolUnavailable("504 from the gateway, twice")
