@@ -472,6 +472,10 @@ class _BatchFileParser:
         return fields
 
     def _add_line(self, number: int, fields: _LineFields, values: Record) -> None:
+        if re.fullmatch(r"[tsm]\d+", fields.id or ""):
+            # Its saga would have the id of a turn in a conversation that is named like the batch.
+            self._refuse(number, "id", f"{fields.id!r} is reserved for the turns of chats: use 'line-{fields.id}'")
+            return
         templates = self._templates
         user = None if templates.user is None else _filled(templates.user, values)
         if user is not None and not re.fullmatch(ID_PATTERN, user):

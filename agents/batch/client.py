@@ -151,7 +151,7 @@ async def start(
         LinesAlreadyExecuted: Corrected lines already had their effects.
     """
     if await ownership_of_session(client, batch_id):
-        # The line "t1" would take that conversation's first turn for its own saga.
+        # The sagas of both are found by this name.
         raise BatchConflict(f"batch id {batch_id!r} is the name of a conversation: choose another one")
     while True:
         run = await _newest_run(client, batch_id)

@@ -57,29 +57,46 @@ def with_line_values(schema: type | None, filled: dict[str, object] | None, valu
         ValueError: A value does not fit its field.
         TypeError: A required field has no value.
     """
-    if schema is None or not values:
-        return filled
+    if schema is None or filled is None:
+        return None
     try:
-        converted = {name: _converted(schema, name, value) for name, value in values.items()}
+        identity = {name: filled[name] for name in ("user_id", "tenant") if filled.get(name) is not None}
+        fields = filled | {name: _converted(schema, name, value) for name, value in {**values, **identity}.items()}
     except NameError as error:
+        if not values:
+            return filled
         raise ValueError(f"the types of {schema.__name__} can't be read: import {error.name} at run time") from None
-    fields = {**converted, **(filled or {})}
     if _validates_itself(schema):
         # Its constructor would silently ignore the name of a field that has an alias.
         return TypeAdapter[object](schema).validate_python(fields, by_name=True)
+    if values and (missing := getattr(schema, "__required_keys__", set[str]()) - fields.keys()):
+        raise TypeError(f"{min(missing)} is required, and has no value")
     return schema(**fields)
 
 
 def _converted(schema: type, name: str, value: object) -> object:
     """Convert a value to the type of its field, as far as the schema does not. Raises ``ValueError``."""
+    # Only an integer has one spelling: the JSON number 1.10 would become the text "1.1".
+    if type(value) is int and not _keeps(schema, name, value) and _keeps(schema, name, str(value)):
+        return str(value)
+    is_false_as_text = isinstance(value, str) and value.lower() == "false"
+    if is_false_as_text and _keeps(schema, name, value) and _keeps(schema, name, value=False):
+        raise ValueError(f"{name} is {value!r}, which may be a text or a boolean: give the field one type")
     if _validates_itself(schema):
         # Its validators, such as one that turns euros into cents, need the value as it was given.
-        is_text_field = get_type_hints(schema)[name] in (str, str | None)
-        return str(value) if is_text_field else value
+        return value
     try:
         return dict(_model_of_field(schema, name)(value=value))["value"]
     except ValidationError as error:
         raise ValueError(f"{name} is {value!r}: {error.errors()[0]['msg']}") from None
+
+
+def _keeps(schema: type, name: str, value: object) -> bool:
+    """Whether a field's type takes a value without converting it."""
+    try:
+        return type(dict(_model_of_field(schema, name)(value=value))["value"]) is type(value)
+    except ValidationError:
+        return False
 
 
 def _validates_itself(schema: type) -> bool:
@@ -92,5 +109,5 @@ def _model_of_field(schema: type, name: str) -> type[BaseModel]:
     annotation: Any = get_type_hints(schema, include_extras=True)[name]
     if get_origin(annotation) in {Required, NotRequired}:
         (annotation,) = get_args(annotation)
-    config = ConfigDict(arbitrary_types_allowed=True, coerce_numbers_to_str=True)
+    config = ConfigDict(arbitrary_types_allowed=True)
     return create_model("ContextField", __config__=config, value=(annotation, ...))

@@ -4,6 +4,7 @@ They are written as ``ToolSpec``, because commands load them at their start. A d
 takes a second.
 """
 
+import math
 import re
 from datetime import timedelta
 
@@ -11,8 +12,9 @@ from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.history.restore_markers import AFTER_BACKUP
+from countermand.saga.history.runs import all_steps
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.reports import UNFINISHED, Residual, SagaReport, SagaState
+from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, StepContext
@@ -20,7 +22,7 @@ from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
 from countermand.saga.recovery.saga_reader import read_state
-from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation
+from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, tools_for
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
 
@@ -111,17 +113,36 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
         # A conversation may cancel only its own transactions.
         return args.saga_id if args.saga_id in earlier else None
 
+    is_kept_open = turn["prefix"].endswith("s")
+    if is_kept_open and await _has_ordered(call.saga_id, before=call.step_no):
+        raise ToolRefused("the latest order is still open: call abort_transaction, or pass an earlier one's saga_id")
     for saga_id in earlier:
-        existing = await revocation(activity.client(), saga_id)
-        if existing is not None and existing.by != call.step_id:
-            # This saga is cancelled already. One that this step is revoking is not skipped, or a retry of the step
-            # would cancel a second saga.
-            continue
-        # An order that is unresolved is still the latest one. Its revocation is then refused.
-        is_unresolved = await read_state(activity.client(), saga_id) in {*UNFINISHED, SagaState.NEEDS_ATTENTION}
-        if is_unresolved or await revocable(activity.client(), saga_id):
+        if await _counts_as_order(saga_id, call):
             return saga_id
     return None
+
+
+async def _counts_as_order(saga_id: str, call: StepContext) -> bool:
+    """Whether the search for the latest order ends at a saga, even if its revocation will then be refused."""
+    client = activity.client()
+    existing = await revocation(client, saga_id)
+    if existing is not None and existing.by == call.step_id:
+        # Otherwise a retry of this step would cancel a second saga.
+        return True
+    state = await read_state(client, saga_id)
+    if state in {*UNFINISHED, SagaState.NEEDS_ATTENTION}:
+        return True
+    if existing is not None:
+        return False
+    return await _has_ordered(saga_id) if state in LASTING else await revocable(client, saga_id)
+
+
+async def _has_ordered(saga_id: str, before: float = math.inf) -> bool:
+    """Whether a step of a saga, with a number below ``before``, is in effect, and is no read or cancellation."""
+    client = activity.client()
+    tools = await tools_for(client, saga_id)
+    in_effect = {step.tool for step in await all_steps(client, saga_id) if step.in_effect and step.no < before}
+    return any(tools.named(name).effect is not EffectKind.READ for name in in_effect - {revoke_transaction.name})
 
 
 def _revoked(report: SagaReport) -> RevokeTransactionResult:

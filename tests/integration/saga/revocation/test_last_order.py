@@ -2,16 +2,27 @@
 
 import uuid
 from contextlib import nullcontext, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType] - partly untyped
+from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 
-from countermand import Countermand, Policy, Principal, SagaRolledBack, Selection
+from countermand import (
+    Countermand,
+    KeepOpenMiddleware,
+    Policy,
+    Principal,
+    SagaRolledBack,
+    Selection,
+    compensable,
+    irreversible,
+)
 from countermand.agents import revoke_transaction
 from countermand.operations import NotRevocable
 from tests.support.own_graphs import Desk, Obedient, chain, simulated_settings
@@ -66,11 +77,34 @@ def test_an_earlier_order_that_needs_attention_is_no_obstacle(sagas: Countermand
     assert [saga.summary for saga in preview.sagas] == ["Book: flight"]
 
 
-def test_the_models_tool_does_not_reach_past_an_order_that_needs_attention(desk: Desk, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "later",
+    [["book:lost"], ["give:card"], ["ship:parcel", "revoke_transaction:"]],
+    ids=["in doubt", "irreversible", "its undo has failed"],
+)
+def test_the_models_tool_does_not_reach_past_the_last_order(desk: Desk, tmp_path: Path, later: list[str]) -> None:
+    def hand_over(what: str) -> str:
+        """Hand something over."""
+        return what
+
+    give = irreversible(approval="never")(tool("give")(hand_over))
+    ship = compensable(undo=lambda _: False)(tool("ship")(hand_over))
     with Countermand(desk.book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
-        agent: Any = create_agent(Obedient(script=()), [desk.book, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
+        agent: Any = create_agent(Obedient(script=()), [desk.book, give, ship, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
         chat = sagas.chat(sagas.serve(agent, name="desk"))
-        for message in ("book:flight", "book:lost", "revoke_transaction:"):
+        for message in ("book:flight", *later, "revoke_transaction:"):
             chat.say(message)
 
     assert desk.booked == ["flight"]
+
+
+def test_the_models_tool_does_not_reach_past_the_order_that_is_kept_open(desk: Desk, tmp_path: Path) -> None:
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
+        agent: Any = create_agent(
+            Obedient(script=()), [desk.book, revoke_transaction], middleware=[KeepOpenMiddleware()]
+        )  # pyright: ignore[reportUnknownVariableType]
+        chat = sagas.chat(sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1)), name="desk"))
+        for message in ("book:flight", "commit_transaction:", "book:hotel", "revoke_transaction:"):
+            chat.say(message)
+
+        assert "flight" in desk.booked
