@@ -81,6 +81,11 @@ def code_of(tool: BaseTool) -> Function:
     return getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
 
 
+def is_config(tool: BaseTool, name: str, hint: object) -> bool:
+    """Whether a parameter of a tool's code gets the call's config. ``StructuredTool`` reserves that name for it."""
+    return hint is RunnableConfig or (name == "config" and isinstance(tool, StructuredTool))
+
+
 def parse(tool: BaseTool, given: str | Mapping[str, object], call_id: str | None = None) -> dict[str, Any]:
     """Validate a call's input, and return its arguments by name, including the injected ones.
 
@@ -108,6 +113,10 @@ def start(
     asynchronous: bool,
 ) -> object:
     """Call a tool's code with parsed arguments. Returns its result, or a coroutine if ``asynchronous`` is set."""
+    if "config" in arguments and isinstance(tool, StructuredTool):
+        # LangChain takes ``config: RunnableConfig | None`` for an ordinary argument, which then collides with its own.
+        function = cast("Function", tool.coroutine if asynchronous else tool.func)
+        return function(**{**arguments, "config": config})
     method = tool._arun if asynchronous else tool._run
 
     # As LangChain does, pass the config and the run manager only if the method asks for them.

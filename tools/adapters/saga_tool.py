@@ -40,11 +40,12 @@ from countermand.tools.adapters.internals import (
     code_of,
     injected_names,
     is_async,
+    is_config,
     parse,
     start,
     without_injected,
 )
-from countermand.tools.callbacks import Function, call_function
+from countermand.tools.callbacks import Function, call_function, hints_of
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
 
@@ -259,23 +260,38 @@ class SagaTool(WrappingTool):
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
         """Call the tool like the function that it decorates; await the result if that function is async."""
-        names = self._positional_names()
-        allowed_by_keyword = {*names, *injected_names(self)} - {*names[: len(args)]}
-        if len(args) > len(names) or not allowed_by_keyword.issuperset(kwargs):
-            raise TypeError(f"{self.name}() takes the arguments ({', '.join(names)})")
-
-        given = dict(zip(names, args, strict=False)) | kwargs
+        try:
+            given, config = self._bind(args, kwargs)
+        except TypeError as error:
+            raise TypeError(f"{self.name}(): {error}") from None
         # A provider's tool is awaited on its worker, so sync code can call it too.
         if inspect.iscoroutinefunction(code_of(self.wrapped)) and not self.declaration.needs_worker:
-            return self.ainvoke(given)
-        return self.invoke(given)
+            return self.ainvoke(given, config)
+        return self.invoke(given, config)
 
-    def _positional_names(self) -> list[str]:
-        """The parameters that a caller may pass by position: the function's own, except those that its step fills."""
+    def _bind(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[dict[str, Any], RunnableConfig | None]:
+        """Turn the arguments of a plain call into LangChain's input and config. Raises ``TypeError`` as Python does."""
+        code = code_of(self.wrapped)
+        parameters = inspect.signature(code).parameters
         accepted = {*self.args, *injected_names(self)}
-        names = [name for name in inspect.signature(code_of(self.wrapped)).parameters if name in accepted]
-        # Code that takes ``**kwargs`` has its parameters only in the tool's schema.
-        return names if set(names) >= set(self.args) else list(self.args)
+        if not parameters.keys() >= self.args.keys():
+            # Code that takes ``**kwargs`` has its parameters only in the tool's schema, where any text can be a name.
+            by_position = dict(zip(self.args, args, strict=False))
+            if len(args) > len(by_position) or not kwargs.keys() <= accepted - by_position.keys():
+                raise TypeError(f"it takes the arguments ({', '.join(self.args)})")
+            return by_position | kwargs, None
+
+        hints = hints_of(code)
+        configs = [name for name in parameters if is_config(self.wrapped, name, hints.get(name))]
+        of_step = self.definition.parameters.keys | self.definition.parameters.contexts
+        signature = inspect.Signature([each for name, each in parameters.items() if name not in of_step])
+        # A config that is left out is the run's, as when a model calls the tool.
+        given: dict[str, Any] = dict.fromkeys(configs) | signature.bind_partial(*args, **kwargs).arguments
+        signature.bind(**given)
+        config = given.pop(configs[0]) if configs else None
+        if dropped := (given.keys() | kwargs.keys()) - accepted - {*configs}:
+            raise TypeError(f"{min(dropped)!r} is not in the tool's schema, and would not reach its code")
+        return given, config
 
     @override
     def _parse_call(self, tool_input: str | dict[str, Any], call_id: str | None) -> dict[str, Any]:

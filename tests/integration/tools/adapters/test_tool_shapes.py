@@ -231,7 +231,7 @@ def test_a_declared_function_keeps_its_docstring_and_the_order_of_its_parameters
     with sagas.transaction():
         finish("ada", 1)
         finish("ada", task=2)
-        with pytest.raises(TypeError, match=r"takes the arguments \(user, task\)"):
+        with pytest.raises(TypeError, match="multiple values for argument 'user'"):
             finish("ada", 3, user="bob")
 
     assert done == [("ada", 1), ("ada", 2)]
