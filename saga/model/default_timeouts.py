@@ -72,15 +72,20 @@ def timeout_past_pivot(recovery_timeout: timedelta) -> timedelta:
 
 def parse_retry_after(header: str) -> timedelta | None:
     """The delay in a ``Retry-After`` header (RFC 9110), at most an hour; None unless it is seconds or a date."""
-    if header.isdecimal():
-        # Python refuses to parse an integer with thousands of digits.
-        delay = timedelta(seconds=int(header[:9]))
-    else:
-        try:
-            delay = parsedate_to_datetime(header) - datetime.now(UTC)
-        except (TypeError, ValueError, OverflowError):
-            return None
-    return max(timedelta(), min(delay, _LONGEST_RETRY_AFTER))
+    try:
+        return _bounded((parsedate_to_datetime(header) - datetime.now(UTC)).total_seconds())
+    except (TypeError, ValueError, OverflowError):
+        return parse_delay(header)
+
+
+def parse_delay(number: str, *, unit: float = 1, since: float = 0) -> timedelta | None:
+    """The delay in a decimal number of ``unit`` seconds, less ``since`` seconds; None if it is not such a number."""
+    is_number = number.replace(".", "", 1).isdecimal()
+    return _bounded(float(number) * unit - since) if is_number else None
+
+
+def _bounded(seconds: float) -> timedelta:
+    return timedelta(seconds=max(0, min(seconds, _LONGEST_RETRY_AFTER.total_seconds())))
 
 
 RETRY_ACTIVITY = "RetryActivity"

@@ -12,15 +12,18 @@ retry in its response, and no time for one. Every sign can only make the saga wa
 Only types and typed fields take part in this, never the text of an error.
 """
 
+import json
 import socket
 import ssl
 import sys
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from http import HTTPStatus
 from typing import Any, cast
 
-from countermand.saga.model.default_timeouts import parse_retry_after
+from countermand.saga.model.default_timeouts import parse_delay, parse_retry_after
 from countermand.saga.model.errors import FaultKind, ToolUnavailable
 
 _NETWORK_ERRORS = (TimeoutError, ConnectionError, EOFError, ssl.SSLError, socket.gaierror)
@@ -83,6 +86,13 @@ _AWS_THROTTLING = {
     "TooManyRequestsException",
 }
 """The error codes with which AWS says "too many requests", mostly with HTTP 400."""
+
+_GOOGLE_THROTTLING = ("rateLimitExceeded", "userRateLimitExceeded")
+"""The reasons with which Google says so, with HTTP 403. A daily quota has other reasons, and does not pass soon."""
+
+_HEADERS = (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders"), ("resp",))
+_BODIES = (("response", "_content"), ("content",))
+"""Where errors keep these parts of a response. The public ``content`` of requests could block to read a stream."""
 
 _PROMPT_REJECTION = timedelta(seconds=3)
 """A later rejection may come from a proxy that has given up on the provider, or from the tool's own retry loop."""
@@ -235,7 +245,7 @@ def causes(error: BaseException, already_handled: BaseException | None) -> Itera
 
 
 def status_of(error: object) -> int | None:
-    """The HTTP status that this very error carries, if any. A throttled request to AWS counts as HTTP 429."""
+    """The HTTP status that this very error carries, if any. Every form of throttling counts as HTTP 429."""
     if str(_field(error, "response", "Error", "Code")) in _AWS_THROTTLING:
         return HTTPStatus.TOO_MANY_REQUESTS.value
     places = (
@@ -250,8 +260,52 @@ def status_of(error: object) -> int | None:
     for place in places:
         status = _field(error, *place)
         if isinstance(status, int):
-            return int(status)
+            is_throttled = status == HTTPStatus.FORBIDDEN and _asks_to_slow_down(error)
+            return HTTPStatus.TOO_MANY_REQUESTS.value if is_throttled else int(status)
     return None
+
+
+def _asks_to_slow_down(error: object) -> bool:
+    """Whether the response of an error has a sign of throttling, as GitHub and Google send it with HTTP 403."""
+    headers = _headers_of(error)
+    signs = (
+        _delay_in(headers) is not None,
+        headers.get("x-ratelimit-remaining") == "0",
+        _google_reason_of(error) in _GOOGLE_THROTTLING,
+    )
+    return any(signs)
+
+
+def _google_reason_of(error: object) -> object:
+    """The reason in a body of the form ``{"error": {"errors": [{"reason": ...}]}}``; None for any other body."""
+    for place in _BODIES:
+        body: Any = _field(error, *place)
+        with suppress(TypeError, ValueError, LookupError, RecursionError):
+            return json.loads(body)["error"]["errors"][0]["reason"]
+    return None
+
+
+def _headers_of(error: object) -> dict[str, str]:
+    """The headers of an error's response, by their names in lower case."""
+    found: dict[str, str] = {}
+    for place in _HEADERS:
+        headers: Any = _field(error, *place)
+        with suppress(AttributeError, TypeError):
+            found = {str(name).lower(): str(value) for name, value in headers.items()} | found
+    return found
+
+
+def _delay_in(headers: Mapping[str, str]) -> timedelta | None:
+    """The delay that the most exact of these headers asks for."""
+    # GitHub sends the time of the next reset with every response. It matters only once the quota is used up.
+    reset = headers.get("x-ratelimit-reset", "") if headers.get("x-ratelimit-remaining") == "0" else ""
+    delays = (
+        parse_delay(headers.get("retry-after-ms", ""), unit=0.001),
+        parse_retry_after(headers.get("retry-after", "")),
+        # A reset that seems past, as by a skewed clock, leaves the pause to the usual backoff.
+        parse_delay(reset, since=time.time()) or None,
+    )
+    return next((delay for delay in delays if delay is not None), None)
 
 
 def retry_after_of(error: BaseException, already_handled: BaseException | None = None) -> timedelta | None:
@@ -261,14 +315,9 @@ def retry_after_of(error: BaseException, already_handled: BaseException | None =
             return cause.retry_after
         own_field = _field(cause, "retry_after")
         if isinstance(own_field, str | int | float):
-            return parse_retry_after(own_field if isinstance(own_field, str) else f"{own_field:.0f}")
-        for place in (("headers",), ("response", "headers"), ("response", "ResponseMetadata", "HTTPHeaders")):
-            headers: Any = _field(cause, *place)
-            if not hasattr(headers, "items"):
-                continue
-            for name, value in headers.items():
-                if str(name).lower() == "retry-after":
-                    return parse_retry_after(str(value))
+            return parse_retry_after(str(own_field))
+        if (delay := _delay_in(_headers_of(cause))) is not None:
+            return delay
     return None
 
 

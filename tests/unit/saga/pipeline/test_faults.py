@@ -142,7 +142,7 @@ def test_the_refusal_of_a_clients_retry_may_follow_an_effect(retries: int, is_re
     assert isinstance(rules.judge(aws_error("EntityAlreadyExists", retries)), ToolRefused) is is_refusal
 
 
-@pytest.mark.parametrize("value", ["20", 20, 19.9])
+@pytest.mark.parametrize("value", ["20", 20, 20.0])
 def test_retry_after_may_be_a_field_of_the_error(value: object) -> None:
     error: Any = Exception()
     error.retry_after = value
