@@ -9,11 +9,12 @@ A wrapped graph or a block that runs within another joins its saga. Each of its 
 Only options that differ from their defaults are checked.
 """
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, Literal, get_args, get_origin
+from types import NoneType
+from typing import Any, Literal, cast, get_args, get_origin
 
 from langgraph.runtime import Runtime
 
@@ -52,6 +53,17 @@ class OptionNestingRule(Enum):
 def _rule(nesting: OptionNestingRule, *, not_served: str = "") -> dict[str, object]:
     """The metadata of an option. ``not_served`` says why a served graph can't have it."""
     return {"nesting": nesting, "not_served": not_served}
+
+
+def _is_a(*kinds: Any) -> Callable[[object], bool]:  # noqa: ANN401 - to a type checker, ``Callable`` is no class
+    return lambda value: isinstance(value, kinds)
+
+
+def _are_names(value: object) -> bool:
+    """Whether a value is a collection of texts. Each letter of a text would count, and a generator only once."""
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Collection):
+        return False
+    return all(type(name) is str for name in cast("Collection[object]", value))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,16 +121,19 @@ class TransactionOptions:
 
     def _check_types(self) -> None:
         """Raise ``TypeError`` for the mistakes that an application without a type checker may make."""
-        if not (self.check is None or callable(self.check)):
-            raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
-        for option, names in (("reads", self.reads), ("may_end_early", self.may_end_early)):
-            # A single text is a collection too, and each of its letters would count as a name.
-            if isinstance(names, str) or not all(type(name) is str for name in names):
-                raise TypeError(f"{option} is {names!r}: pass a list of names, such as ['search', 'get_*']")
-        if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
-            raise TypeError(
-                f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
-            )
+        names = "a list of names, such as ['search', 'get_*']"
+        expected: dict[str, tuple[Callable[[object], bool], str]] = {
+            "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
+            "reads": (_are_names, names),
+            "may_end_early": (_are_names, names),
+            "principal": (_is_a(Principal, Callable, NoneType), "Principal(user=...), or a function that returns one"),
+            "policy": (_is_a(Policy, NoneType), "Policy(...)"),
+            "progress": (_is_a(bool), "True or False"),
+        }
+        for option, (is_valid, advice) in expected.items():
+            given = getattr(self, option)
+            if not is_valid(given):
+                raise TypeError(f"{option} is {given!r}: pass {advice}")
 
     @property
     def is_strict(self) -> bool:

@@ -8,7 +8,7 @@ from itertools import chain
 from operator import not_
 from typing import Annotated, Literal, Self, TypeVar
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import Field, StrictBool, StrictInt, StrictStr, StringConstraints, field_validator, model_validator
 
 from countermand.saga.model.serialization import MAX_INTEGER
 from countermand.saga.model.types import FrozenModel
@@ -24,7 +24,7 @@ _MONEY_TEXT = re.compile(r"(?P<number>\d{1,3}(,\d{3}){0,5}(\.\d{1,3})?) (?P<curr
 
 RuleT = TypeVar("RuleT")
 
-ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
+ApprovalRule = Annotated[str, StringConstraints(strict=True, pattern=r"^(never|always|irreversible|above \d{1,12})$")]
 """When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
 
 
@@ -81,7 +81,7 @@ class Limit(FrozenModel):
         Limit(count=3, money=Money(amount=50_000, currency="eur"))  # three calls, 500.00 EUR in total
     """
 
-    count: int | None = Field(default=None, ge=0)
+    count: StrictInt | None = Field(default=None, ge=0, le=MAX_INTEGER)
     money: Money | None = None
 
     @property
@@ -106,8 +106,8 @@ class Limits(FrozenModel):
         Limits(tools={"charge": Limit(count=1)}, day=Limit(money=Money(amount=5_000_00, currency="usd")))
     """
 
-    tools: dict[str, Limit] = Field(default_factory=dict)
-    agents: dict[str, dict[str, Limit]] = Field(default_factory=dict, exclude_if=not_)
+    tools: dict[StrictStr, Limit] = Field(default_factory=dict)
+    agents: dict[StrictStr, dict[StrictStr, Limit]] = Field(default_factory=dict, exclude_if=not_)
     saga: Limit = Limit()
     session: Limit = Limit()
     day: Limit = Limit()
@@ -149,14 +149,22 @@ class Policy(FrozenModel):
         policy = Policy(limits=Limits(tools={"charge": Limit(count=1)}), approvals={"charge": "above 50000"})
     """
 
-    tools: tuple[str, ...] | None = None
+    tools: tuple[StrictStr, ...] | None = None
     limits: Limits = Field(default_factory=Limits)
-    approvals: dict[str, ApprovalRule] = Field(default_factory=dict)
+    approvals: dict[StrictStr, ApprovalRule] = Field(default_factory=dict)
     approval_within: timedelta = Field(default=timedelta(hours=1), gt=timedelta(), le=timedelta(days=7))
-    four_eyes: bool = False
-    check_ownership: bool = True
+    four_eyes: StrictBool = False
+    check_ownership: StrictBool = True
     taint: Literal["values", "strict"] = "values"
-    all_or_none: tuple[tuple[str, ...], ...] = ()
+    all_or_none: tuple[tuple[StrictStr, ...], ...] = ()
+
+    @field_validator("approval_within", mode="before")
+    @classmethod
+    def _check_has_unit(cls, value: object) -> object:
+        """Reject a bare number, which pydantic would take for seconds. JSON has a duration as ISO 8601 text."""
+        if not (isinstance(value, timedelta) or str(value).startswith("P")):
+            raise ValueError("pass a timedelta, or in a file a duration such as 'PT1H'")
+        return value
 
     @property
     def ruled_tools(self) -> set[str]:
