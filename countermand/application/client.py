@@ -52,10 +52,10 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.pipeline.inner_calls import outer_attempt, outer_call
 from countermand.saga.recovery.saga_reader import SagaNotFound
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.settings import Settings
-from countermand.tools.adapters.saga_tool import running_undo
 
 if TYPE_CHECKING:
     from countermand.agents.batch.report import BatchLineResult
@@ -681,7 +681,8 @@ class Countermand:
         return model
 
     def _begin(self, options: TransactionOptions) -> Transaction:
-        if running_undo.get() is not None:
+        is_in_undo = outer_attempt.get() is not None and outer_call() is None
+        if is_in_undo:
             # That saga would have new keys in each attempt, and could pause or roll back without failing the undo.
             raise ToolRefused("an undo can't run a wrapped graph or a transaction(): call the declared tools directly")
         engine = self._running_engine()

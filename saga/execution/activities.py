@@ -49,6 +49,7 @@ from countermand.saga.history.runs import StepPayloads, load_payloads, read_clos
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
+    INNER_VERDICTS,
     NOT_CALLED,
     REFUSED,
     UNAVAILABLE,
@@ -106,6 +107,7 @@ from countermand.saga.model.types import (
     UndoResult,
 )
 from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of
+from countermand.saga.pipeline.inner_calls import OuterCall
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -163,35 +165,48 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
-        call = _this_attempt(step.call, step.snapshot)
-        if not step.has_rate_slot:
-            # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
-            # whether the call had been made.
-            delay = await pipeline.reserve_rate_slot(tool)
-            if delay > _RATE_TOLERANCE:
-                message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
-                failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
-                return StepOutput(result=None, failure=failure)
-
-        async with _tool_errors(), heartbeats():
-            args = load(tool.args, step.args)
-            if unsent := await _probe_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
-                return unsent
-            try:
-                output = await _attempt_call(tool, call, args, pipeline, is_repeat=step.repeated)
-            except ReturnedRefusal as refusal:
-                # After an unanswered attempt, the saga itself probes a call that is refused.
-                if not step.repeated:
-                    await _confirm_refusal(refusal, tool, call, args, pipeline)
+        outer = OuterCall(_this_attempt(step.call, step.snapshot), tool, step.inner_rules)
+        try:
+            output = await _make_call(step, outer, pipeline)
+        except ApplicationError as error:
+            if not outer.verdicts:
                 raise
-
-        # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
-        if tool.tracking is None or output.result is None or output.failure is not None:
-            return output
-        snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
-        return StepOutput(result=output.result, snapshot=snapshot)
+            raise _marked_as_expected(error, {INNER_VERDICTS: [each.model_dump() for each in outer.verdicts]}) from None
+        return output.model_copy(update={"inner_verdicts": tuple(outer.verdicts)})
 
     return forward
+
+
+async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipeline) -> StepOutput:
+    """Make a call, with the probes and the read that share its activity."""
+    tool = outer.tool
+    call = outer.call
+    if not step.has_rate_slot:
+        # The saga waits for the slot, not the activity. If this worker died during a wait here, nobody could tell
+        # whether the call had been made.
+        delay = await pipeline.reserve_rate_slot(tool)
+        if delay > _RATE_TOLERANCE:
+            message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
+            failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
+            return StepOutput(result=None, failure=failure)
+
+    async with _tool_errors(), heartbeats():
+        args = load(tool.args, step.args)
+        if unsent := await _probe_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
+            return unsent
+        try:
+            output = await _attempt_call(outer, args, pipeline, is_repeat=step.repeated)
+        except ReturnedRefusal as refusal:
+            # After an unanswered attempt, the saga itself probes a call that is refused.
+            if not step.repeated:
+                await _confirm_refusal(refusal, tool, call, args, pipeline)
+            raise
+
+    # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
+    if tool.tracking is None or output.result is None or output.failure is not None:
+        return output
+    snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
+    return StepOutput(result=output.result, snapshot=snapshot)
 
 
 async def _probe_before_call(
@@ -240,10 +255,10 @@ async def _probe_finds(tool: ToolSpec, call: StepContext, args: BaseModel, pipel
         return bool(await finds_effect(tool, call, args))
 
 
-async def _attempt_call(
-    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool
-) -> StepOutput:
+async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool) -> StepOutput:
     """Make one attempt at a call. An error that says how the attempt ended is returned as output."""
+    tool = outer.tool
+    call = outer.call
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
     may_land_late = not tool.fenced and tool.effect is not EffectKind.READ
     request = AttemptRequest(tool, ToolOperation.CALL, tool.timeout, call, has_rate_slot=True)
@@ -255,9 +270,9 @@ async def _attempt_call(
     try:
         async with pipeline.attempt(_within_activity(request)):
             if may_land_late:
-                result = await pipeline.attempts.follow(tool, call, _call_tool(tool, call, args))
+                result = await pipeline.attempts.follow(tool, call, _call_tool(outer, args))
             else:
-                result = await _call_tool(tool, call, args)
+                result = await _call_tool(outer, args)
     except StillPending as accepted:
         return StepOutput(result=None, pending=accepted.pending)
     except NotStarted as error:
@@ -272,8 +287,10 @@ async def _attempt_call(
     return StepOutput(result=result)
 
 
-async def _call_tool(tool: ToolSpec, call: StepContext, args: BaseModel) -> JsonObject:
-    return result_payload(tool, await tool.forward(call, args))
+async def _call_tool(outer: OuterCall, args: BaseModel) -> JsonObject:
+    with outer.running():
+        result = await outer.tool.forward(outer.call, args)
+    return result_payload(outer.tool, result)
 
 
 def _read(
@@ -369,13 +386,14 @@ async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
         raise _marked_as_expected(error) from None
 
 
-def _marked_as_expected(error: Exception) -> ApplicationError:
+def _marked_as_expected(error: Exception, *further_details: object) -> ApplicationError:
     """The same failure, marked so that the worker does not log it a second time, with its traceback."""
     if not isinstance(error, ApplicationError):
         return ApplicationError(str(error), type=type(error).__name__, category=_EXPECTED)
     return ApplicationError(
         error.message,
         *error.details,
+        *further_details,
         type=error.type,
         non_retryable=error.non_retryable,
         next_retry_delay=error.next_retry_delay,

@@ -9,6 +9,7 @@ is safe, because an unanswered attempt may still take effect.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -23,9 +24,11 @@ from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
+    INNER_VERDICTS,
     NOT_LOST,
     REFUSED,
     STEP,
+    InnerVerdict,
     PriceInput,
     ProbeOutput,
     StepInput,
@@ -168,6 +171,7 @@ async def _run_forward(
         sending=step.client.activities_sent,
         if_lost=if_lost,
         has_rate_slot=has_rate_slot,
+        inner_rules=step.inner_rules,
     )
     if call.queue is not None:
         step.client.count_activity()
@@ -311,6 +315,14 @@ def fault_kind_of(error: ActivityError) -> FaultKind:
     if not isinstance(reason, ApplicationError) or reason.non_retryable:
         return FaultKind.PERMANENT
     return next((kind for kind in FaultKind if kind in reason.details), FaultKind.UNRECOGNIZED)
+
+
+def inner_verdicts_of(error: ActivityError) -> list[InnerVerdict]:
+    """The verdicts on the inner calls of an attempt that has failed."""
+    for detail in getattr(error.cause, "details", ()):
+        with suppress(TypeError, KeyError):
+            return list(map(InnerVerdict.model_validate, detail[INNER_VERDICTS]))
+    return []
 
 
 def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | None, is_reported: bool) -> UndoInput:

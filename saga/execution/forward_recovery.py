@@ -22,6 +22,7 @@ A saga that is past its pivot can't roll back, so its recovery continues in the 
 """
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -30,11 +31,24 @@ from enum import Enum, auto
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
 
-from countermand.saga.execution.activity_scheduling import call_forward, call_probe, fault_kind_of, was_not_taken
+from countermand.saga.execution.activity_scheduling import (
+    call_forward,
+    call_probe,
+    fault_kind_of,
+    inner_verdicts_of,
+    was_not_taken,
+)
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
-from countermand.saga.model.activity_inputs import NOT_CALLED, REFUSED, UNAVAILABLE, ProbeOutput, StepOutput
+from countermand.saga.model.activity_inputs import (
+    NOT_CALLED,
+    REFUSED,
+    UNAVAILABLE,
+    InnerVerdict,
+    ProbeOutput,
+    StepOutput,
+)
 from countermand.saga.model.default_timeouts import (
     LATE_WINDOW,
     MIN_ATTEMPTS,
@@ -44,7 +58,7 @@ from countermand.saga.model.default_timeouts import (
     timeout_past_pivot,
 )
 from countermand.saga.model.errors import FaultKind
-from countermand.saga.model.reports import CauseKind, PendingStep
+from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 from countermand.saga.model.workflow_helpers import missed_heartbeat, wait_until, workflow_logger
 
@@ -146,10 +160,12 @@ class ForwardRecovery:
         try:
             output = await self._send()
         except ActivityError as error:
+            self._record_inner(inner_verdicts_of(error))
             if missed_heartbeat(error):
                 self._missed_heartbeats += 1
             return self._fault_of(error, was_adopted=step.call.request != request)
 
+        self._record_inner(output.inner_verdicts)
         failure = output.failure
         if failure is None or not (failure.busy or failure.rate_slot_in):
             step.record_response(output)
@@ -162,6 +178,15 @@ class ForwardRecovery:
             retry_after=failure.retry_after,
             output=output,
         )
+
+    def _record_inner(self, verdicts: Iterable[InnerVerdict]) -> None:
+        """Log the verdicts on an attempt's inner calls. One that was refused fails the saga."""
+        for verdict in verdicts:
+            ruling = "refused" if verdict.refusal else "allowed"
+            self._ledger.journal.record_verdict(verdict.tool, verdict.args, rule=verdict.rule, verdict=ruling)
+            if verdict.refusal:
+                message = f"ToolDeclarationError: {verdict.refusal}"
+                self._ledger.fail(RollbackCause(kind=CauseKind.INVALID, step_no=self._step.no, message=message))
 
     async def _send(self) -> StepOutput:
         """Send the call. Send it again if its activity only reserved a rate slot, or found an equal effect."""

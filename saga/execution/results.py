@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from temporalio import activity
 
 from countermand.saga.model.activity_inputs import CallFailure
-from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused
+from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PerhapsPartlyDone, PresumedRefusal, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
@@ -100,7 +100,7 @@ def result_for_undo(tool: ToolSpec, error: PartlyDone | PresumedRefusal | Unseri
     Any result, even ``UNRECORDED``, says that the call has had an effect. The saga then doubts an undo that finds
     nothing to undo.
     """
-    if isinstance(error, PresumedRefusal):
+    if isinstance(error, PresumedRefusal | PerhapsPartlyDone):
         return None
     if isinstance(error, UnserializableResult):
         return UNRECORDED

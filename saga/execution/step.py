@@ -33,7 +33,7 @@ from countermand.saga.execution.step_state import (
 )
 from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import StepOutput
+from countermand.saga.model.activity_inputs import DEFAULT_RULES, InnerCallRules, StepOutput
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.pending import Pending
@@ -72,6 +72,7 @@ class SagaStep:
     args: JsonObject
     payload_ref: PayloadRef | None = None
     client_options: ClientCallOptions = field(default_factory=ClientCallOptions)
+    inner_rules: InnerCallRules = DEFAULT_RULES
 
     scheduling: SchedulingState = field(default_factory=SchedulingState)
     once_per: OncePerState = field(default_factory=OncePerState)
@@ -387,6 +388,10 @@ class SagaStep:
             self.polling = PollSchedule(awaited)
         else:
             self.polling.refresh(awaited)
+
+    def restrict_inner_calls(self, rules: InnerCallRules) -> None:
+        """Set the rules for the declared tools that the call's code calls."""
+        self.inner_rules = rules
 
     def stop_polling(self) -> None:
         """End the wait for a pending call or undo."""

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
@@ -58,6 +59,28 @@ RESERVE_LIMIT = "reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit."""
 
 
+class InnerCallRules(FrozenModel):
+    """What decides about the declared tools that a call's code calls, as it was when the call was admitted."""
+
+    policy: Policy = Policy()
+    is_tainted: bool = False
+
+
+class InnerVerdict(FrozenModel):
+    """The verdict on such a call. ``args`` is a digest, and ``refusal`` is empty if the call was allowed."""
+
+    tool: str
+    args: str
+    rule: str
+    refusal: str = ""
+
+
+INNER_VERDICTS = "inner_verdicts"
+"""The key of an attempt's verdicts in a detail of its failure."""
+
+DEFAULT_RULES = InnerCallRules()
+
+
 class StepInput(FrozenModel):
     """The input of a forward call, a read or a probe. With ``left_out``, a probe reads the rest from the history.
 
@@ -78,6 +101,7 @@ class StepInput(FrozenModel):
     if_lost: bool = Field(default=False, exclude_if=not_)
     has_rate_slot: bool = Field(default=False, exclude_if=not_)
     recovering: bool = Field(default=False, exclude_if=not_)
+    inner_rules: InnerCallRules = Field(default=DEFAULT_RULES, exclude_if=lambda rules: rules == DEFAULT_RULES)
 
 
 class CallFailure(FrozenModel):
@@ -112,6 +136,7 @@ class StepOutput(FrozenModel):
     pending: _Unfinished = None
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
     has_equal_effect: bool = Field(default=False, exclude_if=not_)
+    inner_verdicts: tuple[InnerVerdict, ...] = Field(default=(), exclude_if=not_)
 
 
 class UndoRecheck(FrozenModel):

@@ -140,6 +140,10 @@ class AtLeastPartlyDone(PartlyDone):
     """The call may have had more of its effect than its result says."""
 
 
+class PerhapsPartlyDone(PartlyDone):
+    """The call was cut short by an inner call that had no effect. Its own code may have had one before."""
+
+
 class PolicyRefused(ToolRefused):
     """The policy did not allow a call, so it was not made.
 

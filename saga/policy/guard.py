@@ -30,6 +30,7 @@ from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.step_locks import find_once_per_status
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
+from countermand.saga.model.activity_inputs import InnerCallRules
 from countermand.saga.model.conflicts import shown_fields
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import for_developer
@@ -204,6 +205,7 @@ class PolicyGuard:
             needs_approval=needs_approval,
             action=call.action,
         )
+        step.restrict_inner_calls(InnerCallRules(policy=self.policy, is_tainted=self.seen.tainted))
         if call.repeated:
             step.once_per.mark_duplicate()
         self.spending.add(call, step)

@@ -30,8 +30,9 @@ from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.saga.pipeline.attempts import tool_of_attempt
+from countermand.saga.pipeline.inner_calls import OuterAttempt, outer_attempt
 from countermand.tools.adapters.result_serialization import as_json
-from countermand.tools.adapters.saga_tool import RunningUndo, block_scope, running_undo
+from countermand.tools.adapters.saga_tool import block_scope
 from countermand.tools.callbacks import Function
 from countermand.tools.results import held_result
 
@@ -92,7 +93,7 @@ class CapturedCallContext:
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
         """Capture the calling code's context, except its graph run and transaction, which will have ended."""
-        of_run = (block_scope, var_child_runnable_config)
+        of_run = (block_scope, outer_attempt, var_child_runnable_config)
         variables = {variable: value for variable, value in copy_context().items() if variable not in of_run}
 
         # The entries with these prefixes are LangGraph's and our own.
@@ -180,7 +181,7 @@ def _as_running_undo(undo: Callable[..., Awaitable[T]]) -> Callable[..., Awaitab
 
     @wraps(undo)
     async def run(call: StepContext, *arguments: object) -> T:
-        with bound(running_undo, RunningUndo(call)):
+        with bound(outer_attempt, OuterAttempt(call)):
             return await undo(call, *arguments)
 
     return run

@@ -10,12 +10,11 @@ graph calls it, LangChain runs it like any other tool. But instead of the user's
 
 import asyncio
 import inspect
-import uuid
-from collections import Counter
+import sys
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Annotated, Any, Protocol, cast
 
@@ -27,12 +26,14 @@ from langgraph.types import Command
 from pydantic import Field, GetPydanticSchema
 from typing_extensions import override
 
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
-from countermand.saga.model.types import EffectKind, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, StepContext
 from countermand.saga.pipeline.attempts import in_thread
+from countermand.saga.pipeline.inner_calls import OuterAttempt, OuterCall, outer_attempt
 from countermand.saga.pipeline.pipeline import pipeline_limiting
 from countermand.tools.adapters.internals import (
     WrappingTool,
@@ -45,6 +46,7 @@ from countermand.tools.adapters.internals import (
     start,
     without_injected,
 )
+from countermand.tools.adapters.result_serialization import as_json
 from countermand.tools.callbacks import Function, call_function, hints_of
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
@@ -151,22 +153,8 @@ class ToolInvocation:
         return arguments
 
 
-@dataclass
-class RunningUndo:
-    """An attempt at an undo. The declared tools that it calls are part of it, and are not steps themselves."""
-
-    call: StepContext
-    _made: Counter[str] = field(default_factory=Counter[str])
-
-    def context_for(self, invocation: ToolInvocation) -> StepContext:
-        """Return the context of such a call, whose key is its own, and is the same in every attempt at the undo."""
-        identity = f"{invocation.tool.name} {as_text(invocation.chosen)}"
-        self._made[identity] += 1
-        key = uuid.uuid5(uuid.NAMESPACE_OID, f"{self.call.key} {identity} {self._made[identity]}")
-        return self.call.model_copy(update={"key": str(key)})
-
-
-running_undo: ContextVar[RunningUndo | None] = ContextVar("running_undo", default=None)
+running_undo = outer_attempt
+"""The name by which ``tools_as_undos`` finds the context of its undo."""
 
 
 class TransactionScope(Protocol):
@@ -211,6 +199,14 @@ def current_scope(config: RunnableConfig | None = None) -> TransactionScope | No
     # Both exist: either a node of the graph has opened the block, or the graph runs inside of the block.
     is_block_inside_run = run in block.outer
     return block if is_block_inside_run else run
+
+
+def _attempt_around(config: RunnableConfig | None = None) -> OuterAttempt | None:
+    """The running call or undo whose own code makes a call, with no block or wrapped graph in between."""
+    outer = outer_attempt.get()
+    if outer is None or outer.has_ended or outer.scope is not current_scope(config):
+        return None
+    return outer
 
 
 def _scope_in(config: RunnableConfig) -> TransactionScope | None:
@@ -298,9 +294,9 @@ class SagaTool(WrappingTool):
         try:
             arguments = parse(self.wrapped, tool_input, call_id)
         except Exception as error:
-            if running_undo.get() is not None:
-                # ``handle_validation_error`` would turn this into a text, and the undo would count as done.
-                raise ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}") from error
+            if outer := _attempt_around():
+                # ``handle_validation_error`` would turn this into a text, and the outer code would count as done.
+                raise outer.passed_on(ToolRefused(f"{self.name}: invalid arguments: {as_one_line(error)}")) from error
             # LangChain may turn this error into a message and continue. The saga must know that the call did not run.
             if scope := current_scope():
                 scope.record_unparsed(self.declaration, chosen_input(self.wrapped, tool_input), call_id, error)
@@ -316,17 +312,18 @@ class SagaTool(WrappingTool):
         config: RunnableConfig,
         run_manager: CallbackManagerForToolRun | None = None,
     ) -> object:
-        scope = self._scope(config)
+        invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
+        outer = self._join_outer(invocation)
+        scope = self._scope(config, outer)
         runs_here = scope is None or not runs_on_worker(self.declaration)
         if runs_here and inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
-        invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
         if scope:
             return scope.call(invocation)
         self._block_for_rate_slot()
-        if undo := running_undo.get():
-            with self._failing_undo():
-                return self.checked(invocation.run(undo.context_for(invocation)), invocation.chosen)
+        if outer:
+            with self._inner_call(outer, invocation) as context:
+                return self.checked(invocation.run(context), invocation.chosen)
         return invocation.run(None)
 
     @override
@@ -338,12 +335,13 @@ class SagaTool(WrappingTool):
         run_manager: AsyncCallbackManagerForToolRun | None = None,
     ) -> object:
         invocation = ToolInvocation(self, arguments, call_id, config or {}, run_manager)
-        if scope := self._scope(config):
+        outer = self._join_outer(invocation)
+        if scope := self._scope(config, outer):
             return await scope.acall(invocation)
         await self.wait_for_rate_slot()
-        if undo := running_undo.get():
-            with self._failing_undo():
-                return self.checked(await invocation.arun(undo.context_for(invocation)), invocation.chosen)
+        if outer:
+            with self._inner_call(outer, invocation) as context:
+                return self.checked(await invocation.arun(context), invocation.chosen)
         return await invocation.arun(None)
 
     async def wait_for_rate_slot(self) -> None:
@@ -362,35 +360,56 @@ class SagaTool(WrappingTool):
             raise ToolRefused(f"{self.name} has a rate limit, which must not block an event loop: call it with ainvoke")
 
     def checked(self, result: object, arguments: Mapping[str, object]) -> object:
-        """Return the result of a call that is part of an undo. Raises ``ToolError`` unless it is a success."""
+        """Return the result of an inner call. Raises ``ToolError`` unless it is a success."""
         check_result(result, arguments, self.definition.results, self.definition.declared)
         return result
 
-    @contextmanager
-    def _failing_undo(self) -> Generator[None]:
-        """Keep ``handle_tool_error`` from turning a failure within an undo into an ordinary result."""
-        try:
-            yield
-        except ToolException as error:
-            if not self.handle_tool_error:
-                raise
-            raise self.definition.declared.tool_error(error, self.definition.results) from error
+    def _join_outer(self, invocation: ToolInvocation) -> OuterAttempt | None:
+        """Return the call or undo that a call becomes part of, if any. Raises ``ToolDeclarationError``."""
+        outer = _attempt_around(invocation.config)
+        if not isinstance(outer, OuterCall):
+            return outer
+        outer.admit(
+            self.declaration,
+            digest(as_json(invocation.chosen)),
+            by_model=invocation.call_id is not None,
+            may_be_pending=self.definition.may_be_pending,
+        )
+        # A read runs as anywhere else, so that its transaction learns what it has returned.
+        return None if self.declaration.effect is EffectKind.READ else outer
 
-    def _scope(self, config: RunnableConfig) -> TransactionScope | None:
-        """Return the call's scope, or None if the call needs no transaction because it is a read or part of an undo.
+    @contextmanager
+    def _inner_call(self, outer: OuterAttempt, invocation: ToolInvocation) -> Generator[StepContext]:
+        """Yield the context of an inner call, and record its outcome by this tool's own declaration."""
+        inner = outer.begin(f"{self.name} {as_text(invocation.chosen)}")
+        already_handled = sys.exception()
+        try:
+            yield inner.context
+        except Exception as error:
+            meaning = self.definition.declared.tool_error(error, self.definition.results, already_handled)
+            if isinstance(meaning, ToolRefused):
+                inner.end(CallOutcome.REFUSED)
+            if isinstance(error, ToolException) and self.handle_tool_error:
+                # LangChain would turn the failure into an ordinary result.
+                raise outer.passed_on(meaning) from error
+            raise outer.passed_on(error)  # noqa: B904 - mostly the same error, whose cause must stay
+        inner.end(CallOutcome.DONE)
+
+    def _scope(self, config: RunnableConfig, outer: OuterAttempt | None) -> TransactionScope | None:
+        """Return the call's scope, or None if it needs no transaction because it is a read or part of ``outer``.
 
         Raises:
             NoTransaction: The call needs a transaction, and there is none.
         """
         scope = current_scope(config)
-        if scope is not None:
+        if scope is not None and outer is None:
             return scope
         if self.declaration.needs_worker:
             # Only an activity can run such a tool, so even a read has to be a step.
             raise NoTransaction(self.name)
 
         # An undo may call a declared tool, such as the agent's own ``cancel_booking``.
-        if running_undo.get() is not None or self.declaration.effect is EffectKind.READ:
+        if outer is not None or self.declaration.effect is EffectKind.READ:
             return None
         raise NoTransaction(self.name)
 

@@ -29,6 +29,7 @@ from countermand.agents.langgraph.deduplication.call_record import CallSite
 from countermand.agents.langgraph.options import TransactionOptions, nest
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
+from countermand.saga.audit.entries import digest
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller, is_on_loop
 from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
@@ -36,6 +37,7 @@ from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject
+from countermand.saga.pipeline.inner_calls import outer_call
 from countermand.saga.policy.calls import describe_invalid_arguments
 from countermand.saga.policy.taint import untrusted_values
 from countermand.tools.adapters.composite import CompositeTool
@@ -315,11 +317,9 @@ class CallScope:
 
     def _task_for_step(self, task: TaskContext | None, tool: ToolSpec) -> TaskContext:
         """Return the task in which a step is made. Raises ``CountermandError`` if no step can be made here."""
-        if outer := self._calling_tool():
-            # A rollback would run the undos of both, and so undo the inner effect twice.
-            raise ToolDeclarationError(
-                f"tool {outer!r} calls the declared tool {tool.name!r}: declare only one of them"
-            )
+        if self._calling_tool() and (outer := outer_call()):
+            # Say the tool's code has opened a block, whose options only a step could follow.
+            outer.forbid(tool.name, digest(None), "step")
         if task is None:
             # The call comes from a graph that is not wrapped, whose interrupts, retries and failures we don't see.
             self.transaction.stop(NoTransaction(tool.name))

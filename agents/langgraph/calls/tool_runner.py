@@ -31,11 +31,12 @@ from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.pending import Failed
 from countermand.saga.model.toolset import bound
 from countermand.saga.model.types import EffectKind, StepContext
+from countermand.saga.pipeline.inner_calls import outer_attempt
 from countermand.saga.pipeline.spans import as_current
 from countermand.tools.adapters.call_context import CapturedCallContext
 from countermand.tools.adapters.internals import is_async
 from countermand.tools.adapters.result_serialization import UntypedResult
-from countermand.tools.adapters.saga_tool import ToolInvocation, content_of
+from countermand.tools.adapters.saga_tool import ToolInvocation, content_of, current_scope
 from countermand.tools.adapters.saga_tool_factory import record_result
 
 _ADVISE_SUCCESS = (
@@ -86,20 +87,23 @@ class ToolRunner:
         self.resume_values = ConsumedResumeValues()
         self.last = ToolAttemptResult()
         self._transaction = transaction
+        self._scope = current_scope(invocation.config)
         self._tool = invocation.tool.declaration
         self._definition = invocation.tool.definition
 
     def job(self, invocation: ToolInvocation, step: StepContext) -> CallerJob[BaseModel]:
         """One attempt, for the caller's thread or event loop to run. A reviewer may have edited the ``invocation``."""
-        # The span belongs to the activity, whose context the caller's thread does not have.
+        # These belong to the activity, whose context the caller's thread does not have.
         span = get_current_span()
+        if outer := outer_attempt.get():
+            outer.run_in(self._scope)
 
         def run() -> BaseModel:
-            with as_current(span), self._attempting() as attempt:
+            with as_current(span), bound(outer_attempt, outer), self._attempting() as attempt:
                 return self._record(attempt, invocation, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), self._attempting() as attempt:
+            with as_current(span), bound(outer_attempt, outer), self._attempting() as attempt:
                 return self._record(attempt, invocation, await invocation.arun(step))
 
         # A read that hangs can be left behind.
