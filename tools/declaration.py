@@ -16,7 +16,6 @@ declaration says so, and the default assumes the least::
 import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from typing import Any
 
 from pydantic import BaseModel
@@ -42,8 +41,6 @@ from countermand.tools.restorable.creations import with_guarded_undo
 from countermand.tools.restorable.objects import ObjectReader
 from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import ResultSerializer, held_result
-
-_LONG_TIMEOUT = timedelta(minutes=5)
 
 _CALLBACKS = ("undo", "probe", "read", "write", "delete", "sets", "price", "owns")
 
@@ -115,7 +112,7 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
             tool = with_restore(tool, reader, write, options, classifier)
         else:
             tool = with_guarded_undo(tool, reader, classifier.results)
-    return _with_default_timeouts(tool)
+    return tool
 
 
 def _with_values(tool: ToolSpec, options: Mapping[str, Any]) -> ToolSpec:
@@ -143,16 +140,6 @@ def _check_combinations(tool: ToolSpec, options: Mapping[str, object]) -> None:
             raise ToolDeclarationError(f"{name}: {option}= needs {needed}= too")
     if tool.name in tool.formerly:
         raise ToolDeclarationError(f"{name}: formerly is {tool.formerly!r}: pass the other names that it has had")
-
-
-def _with_default_timeouts(tool: ToolSpec) -> ToolSpec:
-    """Give an effect long timeouts where giving up early would do harm, unless the user has chosen one."""
-    if tool.effect is EffectKind.READ or tool.declared_timeout is not None:
-        return tool
-    if tool.repeatable or tool.probe is not None:
-        return tool
-    # Nothing could resolve the unknown outcome after a timeout.
-    return replace(tool, declared_timeout=_LONG_TIMEOUT)
 
 
 def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: OutcomeClassifier) -> ToolSpec:

@@ -34,6 +34,14 @@ def _takes_call(function: Function) -> Function:
     return function
 
 
+def _takes_nothing(function: Function) -> Function:
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        raise ValueError("pass an async function without parameters") from None
+    return function
+
+
 def _is_sync(function: Function) -> Function:
     # A coroutine is true, and so would match every result.
     if inspect.iscoroutinefunction(function):
@@ -56,8 +64,8 @@ class ToolOptions(TypedDict, total=False):
     """The keyword arguments of all tool decorators.
 
     Attributes:
-        timeout: The time limit of one attempt at the call or its undo. A call has 10 seconds by default, or five
-            minutes if it is an effect without a key or a probe. An undo has five minutes.
+        timeout: The time limit of one attempt at the call or its undo. By default it is five minutes, and 10 seconds
+            for a read that is a step.
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline.
         on_failure: What follows a failure that has left no effect: ``rollback``, the default for an effect, or
@@ -127,7 +135,7 @@ class EffectOptions(ToolOptions, total=False):
     price: Annotated[Callable[[Call], Money | Awaitable[Money]], _TAKES_CALL] | Literal["free"] | None
     purchase: _Name | None
     paid_by: _Name | None
-    list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None
+    list_effects: Annotated[Callable[[], Awaitable[list[ListedEffect]]], AfterValidator(_takes_nothing)] | None
     money: MoneyMove | None
     summary: str
 

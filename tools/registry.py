@@ -59,7 +59,7 @@ class ToolRegistry:
             if earlier is not None and name not in self._replaceable:
                 raise ToolDeclarationError(
                     f"the application has another tool named {name!r} already: add each tool once, when the process "
-                    "starts. If an undo depends on the user, give it a 'principal' parameter"
+                    "starts. If an undo depends on the user, let it read call.principal"
                 )
             if has_lifespan(tool):
                 # The workers enter only the lifespans of the toolsets with which the application was created.

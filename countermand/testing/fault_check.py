@@ -45,7 +45,7 @@ from countermand.testing.recorded_responses import ArgumentOverride, RecordedRes
 from countermand.testing.tool_reviews import AttemptObserver, ToolReview, ToolReviewer
 
 _FIXES = {
-    "key": "{}: take an idempotency_key, send it to the provider, and undo by 'call_key'; or declare probe=",
+    "key": "{}: take an idempotency_key, send it to the provider, and add undo_by='key'; or declare probe=",
     "probe": "{}: declare probe=, so that a lost response needs no person",
     "sets": "{}: declare sets=, so that the change of a call without an answer is recognized",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",

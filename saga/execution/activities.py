@@ -185,7 +185,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
         # whether the call had been made.
         delay = await pipeline.reserve_rate_slot(tool)
         if delay > _RATE_TOLERANCE:
-            message = f"not run: it was waiting for the rate limit of {tool.execution.provider}"
+            message = f"not run: it was waiting for the rate limit of {tool.provider}"
             failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
             return StepOutput(result=None, failure=failure)
 

@@ -29,7 +29,6 @@ from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP,
     InnerVerdict,
-    PriceInput,
     ProbeOutput,
     ProposedCall,
     StepInput,

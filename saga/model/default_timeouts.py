@@ -45,8 +45,8 @@ ADMISSION_TIMEOUT = timedelta(minutes=10)
 _RECONNECTS_WITHIN = timedelta(seconds=15)
 """How long a process may take to notice that Temporal is back. The SDK pauses for up to 12 seconds between polls."""
 
-UNDO_TIMEOUT = timedelta(minutes=5)
-"""This is long, because an undo that times out continues in its thread, and would overlap with the next attempt."""
+EFFECT_TIMEOUT = timedelta(minutes=5)
+"""The default for a write or its undo. Giving one up early would fail a slow call that works without a saga."""
 
 LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""

@@ -128,7 +128,7 @@ class PartlyDone(ToolError):
 
     Args:
         message: Why it failed; the model reads it.
-        result: What the undo gets as the call's result. An undo by ``call_key`` needs none.
+        result: What the undo gets as the call's result. An undo by key needs none.
     """
 
     def __init__(self, message: str, *, result: object = None) -> None:

@@ -12,10 +12,10 @@ from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
+    EFFECT_TIMEOUT,
     LATE_WINDOW,
     LOCK_TIMEOUT,
     MAX_RATE_WAIT,
-    UNDO_TIMEOUT,
 )
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
@@ -209,13 +209,16 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     @property
     def lag_window(self) -> timedelta:
         """How long the provider may hide a change that it has confirmed."""
-        declared = self.late_calls_within
-        return self.timeout if declared is None else declared
+        if self.late_calls_within is not None:
+            return self.late_calls_within
+        # Without a key or a probe, nothing but time shows that an undo has missed no effect.
+        has_other_evidence = self.repeatable or self.probe is not None
+        return self.declared_timeout or (CALL_TIMEOUT if has_other_evidence else EFFECT_TIMEOUT)
 
     @property
     def timeout(self) -> timedelta:
         """The time limit of one attempt at a step's call."""
-        return self.declared_timeout or CALL_TIMEOUT
+        return self.declared_timeout or (CALL_TIMEOUT if self.effect is EffectKind.READ else EFFECT_TIMEOUT)
 
     @property
     def rate_wait(self) -> timedelta:
@@ -225,7 +228,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     @property
     def undo_timeout(self) -> timedelta:
         """The time limit of one attempt at the undo."""
-        return self.declared_timeout or UNDO_TIMEOUT
+        return self.declared_timeout or EFFECT_TIMEOUT
 
     @property
     def fails_saga(self) -> bool:

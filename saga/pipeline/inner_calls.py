@@ -99,7 +99,7 @@ class OuterCall(OuterAttempt):
         """Judge an inner call, whose arguments have the digest ``args``. Raises ``ToolDeclarationError``."""
         if self._violation:
             raise self._violation
-        self._has_read_untrusted |= inner.trust.untrusted_output
+        self._has_read_untrusted |= inner.untrusted_output
         needs_step = self._rules_of_any_call(inner)
         is_effect = inner.effect is not EffectKind.READ
         if is_effect:
@@ -119,7 +119,7 @@ class OuterCall(OuterAttempt):
             "approval": approval not in asks_nobody,
             # Limits, ``all_or_none``, and whatever else names a tool.
             "policy": inner.name in policy.model_copy(update={"approvals": {}}).ruled_tools,
-            "ownership": policy.check_ownership and any([*inner.owner_kinds, *inner.trust.argument_ids.values()]),
+            "ownership": policy.check_ownership and bool(inner.owns or inner.argument_ids),
         }
 
     def _rules_of_effect(self, inner: ToolSpec) -> dict[str, bool]:
@@ -129,12 +129,12 @@ class OuterCall(OuterAttempt):
             inner.effect.value: outer.effect not in {inner.effect, EffectKind.IRREVERSIBLE},
             "price": self.rules.policy.limits.bounds_purchases and not inner.free,
             "paid_by": inner.paid_by is not None,
-            "taint": any([self.rules.is_tainted, self._has_read_untrusted, outer.trust.untrusted_output]),
+            "taint": any([self.rules.is_tainted, self._has_read_untrusted, outer.untrusted_output]),
             "locks": bool(inner.locks),
             "once_per": bool(inner.once_per),
             "outbox": inner.outbox,
             # The attempt's own rate slot covers only its own provider.
-            "provider": inner.execution.provider not in {None, outer.execution.provider},
+            "provider": inner.provider not in {None, outer.provider},
             "worker": runs_on_worker(inner),
         }
 

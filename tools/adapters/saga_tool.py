@@ -47,7 +47,9 @@ from countermand.tools.adapters.internals import (
     without_injected,
 )
 from countermand.tools.adapters.result_serialization import as_json
+from countermand.tools.call import Call, defaults_of
 from countermand.tools.callbacks import Function, call_function, hints_of
+from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.declaration import ToolDeclaration
 from countermand.tools.results import ResultSerializer, as_text
 
@@ -151,10 +153,6 @@ class ToolInvocation:
         if step:
             arguments.update(self.tool.definition.parameters.values(step))
         return arguments
-
-
-running_undo = outer_attempt
-"""The name by which ``tools_as_undos`` finds the context of its undo."""
 
 
 class TransactionScope(Protocol):
@@ -322,8 +320,8 @@ class SagaTool(WrappingTool):
             return scope.call(invocation)
         self._block_for_rate_slot()
         if outer:
-            with self._inner_call(outer, invocation) as context:
-                return self.checked(invocation.run(context), invocation.chosen)
+            with self._inner_call(outer, invocation) as call:
+                return self._checked(call.with_result(invocation.run(call.step)))
         return invocation.run(None)
 
     @override
@@ -340,8 +338,8 @@ class SagaTool(WrappingTool):
             return await scope.acall(invocation)
         await self.wait_for_rate_slot()
         if outer:
-            with self._inner_call(outer, invocation) as context:
-                return self.checked(await invocation.arun(context), invocation.chosen)
+            with self._inner_call(outer, invocation) as call:
+                return self._checked(call.with_result(await invocation.arun(call.step)))
         return await invocation.arun(None)
 
     async def wait_for_rate_slot(self) -> None:
@@ -359,10 +357,10 @@ class SagaTool(WrappingTool):
         else:
             raise ToolRefused(f"{self.name} has a rate limit, which must not block an event loop: call it with ainvoke")
 
-    def checked(self, result: object, arguments: Mapping[str, object]) -> object:
+    def _checked(self, call: Call) -> object:
         """Return the result of an inner call. Raises ``ToolError`` unless it is a success."""
-        check_result(result, arguments, self.definition.results, self.definition.declared)
-        return result
+        check_result(call, self.definition.classifier)
+        return call.result
 
     def _join_outer(self, invocation: ToolInvocation) -> OuterAttempt | None:
         """Return the call or undo that a call becomes part of, if any. Raises ``ToolDeclarationError``."""
@@ -379,14 +377,15 @@ class SagaTool(WrappingTool):
         return None if self.declaration.effect is EffectKind.READ else outer
 
     @contextmanager
-    def _inner_call(self, outer: OuterAttempt, invocation: ToolInvocation) -> Generator[StepContext]:
-        """Yield the context of an inner call, and record its outcome by this tool's own declaration."""
+    def _inner_call(self, outer: OuterAttempt, invocation: ToolInvocation) -> Generator[Call]:
+        """Yield an inner call, and record its outcome by this tool's own declaration."""
         inner = outer.begin(f"{self.name} {as_text(invocation.chosen)}")
+        call = invocation.as_call(inner.context)
         already_handled = sys.exception()
         try:
-            yield inner.context
+            yield call
         except Exception as error:
-            meaning = self.definition.declared.tool_error(error, self.definition.results, already_handled)
+            meaning = self.definition.classifier.tool_error(error, call, already_handled)
             if isinstance(meaning, ToolRefused):
                 inner.end(CallOutcome.REFUSED)
             if isinstance(error, ToolException) and self.handle_tool_error:

@@ -98,14 +98,15 @@ class ToolRunner:
         span = get_current_span()
         if outer := outer_attempt.get():
             outer.run_in(self._scope)
+        call = invocation.as_call(step)
 
         def run() -> BaseModel:
-            with as_current(span), bound(outer_attempt, outer), self._attempting() as attempt:
-                return self._record(attempt, invocation, invocation.run(step))
+            with as_current(span), bound(outer_attempt, outer), self._attempting(call) as attempt:
+                return self._record(attempt, call, invocation.run(step))
 
         async def arun() -> BaseModel:
-            with as_current(span), bound(outer_attempt, outer), self._attempting() as attempt:
-                return self._record(attempt, invocation, await invocation.arun(step))
+            with as_current(span), bound(outer_attempt, outer), self._attempting(call) as attempt:
+                return self._record(attempt, call, await invocation.arun(step))
 
         # A read that hangs can be left behind.
         may_outlive_timeout = self._tool.declared_timeout is not None or step.attempt > 1

@@ -14,7 +14,6 @@ from langchain.agents import create_agent
 
 from countermand import (
     Countermand,
-    Execution,
     Limit,
     Limits,
     Policy,
@@ -23,7 +22,6 @@ from countermand import (
     StepContext,
     ToolRefused,
     ToolUnavailable,
-    Trust,
     UndoResult,
     compensable,
     irreversible,
@@ -55,13 +53,13 @@ class Diary:
 
     def inner(self, **options: Any) -> Callable[[str], object]:
         return compensable(
-            undo=lambda: self.requests.append("inner undo"),
-            refusals=[lambda result: result == "Taken."],
+            undo=lambda _: self.requests.append("inner undo"),
+            refusals=[lambda call: call.result == "Taken."],
             **options,
         )(self.book)
 
     def outer(self, code: Callable[[], object]) -> Any:
-        @compensable(undo=self.clear, cost="free")
+        @compensable(undo=lambda call: self.clear(call.step), undo_by="key", price="free")
         def move(idempotency_key: str) -> None:
             code()
 
@@ -153,10 +151,10 @@ def test_a_refusal_after_an_effect_is_undone(sagas: Countermand, effect_by: str,
         ("approval", {}, Policy(approvals={"book": "above 5"})),
         ("policy", {}, Policy(limits=Limits(tools={"book": Limit(count=0)}))),
         ("price", {}, Policy(limits=Limits(saga=Limit(count=0)))),
-        ("ownership", {"trust": Trust(argument_ids={"slot": "slot"})}, None),
-        ("locks", {"locks": "slot:{slot}"}, None),
-        ("once_per", {"once_per": "slot"}, None),
-        ("provider", {"execution": Execution(provider="diary")}, None),
+        ("ownership", {"ids": {"slot": "slot"}}, None),
+        ("locks", {"locks": "slot:{args.slot}"}, None),
+        ("once_per", {"once_per": "{args.slot}"}, None),
+        ("provider", {"provider": "diary"}, None),
     ],
 )
 def test_a_rule_that_needs_a_step_fails_the_run_at_once(
@@ -183,11 +181,11 @@ def test_untrusted_text_chooses_no_inner_effect(sagas: Countermand, is_read_befo
     diary = Diary()
     book = diary.inner()
 
-    @read_only(trust=Trust(untrusted_output=True))
+    @read_only(trusted_output=False)
     def read_mail() -> str:
         return "9"
 
-    @compensable(undo=diary.clear, trust=Trust(sensitive=("who",)))
+    @compensable(undo=lambda call: diary.clear(call.step), undo_by="key", sensitive=("who",))
     def move(who: str, idempotency_key: str) -> None:
         book("9" if is_read_before else read_mail())
 

@@ -1,0 +1,243 @@
+# The tables of options have lambdas, whose type only a decorator supplies.
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""A declaration means what it says: no name changes an ending, and one classifier judges calls, probes and undos."""
+
+import keyword
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from threading import Thread
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+from langchain_core.tools import StructuredTool
+from pydantic import BaseModel, create_model
+
+from countermand import Call, Countermand, Principal, SagaReport, SagaRolledBack, compensable, restorable
+
+SOON = timedelta(milliseconds=50)
+
+
+def rolled_back_after(sagas: Countermand, work: Callable[[], object]) -> SagaReport:
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():  # noqa: PT012 - the block fails at either line
+        work()
+        raise RuntimeError("a later step fails")
+    return raised.value.report
+
+
+# LangChain and pydantic reserve these, and ``idempotency_key`` is a declaration.
+RESERVED = {"args", "kwargs", "callbacks", "config", "run_manager", "self", *dir(BaseModel), *keyword.kwlist}
+SUGGESTIVE = "reference result call call_key undo_key key principal value version url id order_id error status text"
+NAMES = st.sampled_from(SUGGESTIVE.split()) | st.from_regex(r"[a-z]{2,8}(_id)?", fullmatch=True)
+ORDINARY_NAMES = NAMES.filter(lambda name: name not in RESERVED)
+
+
+def ending_of(sagas: Countermand, tool_name: str, argument: str, kind: str, fault: str) -> tuple[str, list[str]]:
+    """Pay the rent although last month's is equal, or update it; then fail. Returns the outcome and what remains."""
+    rows = {"old": "rent" if kind == "creation" else "unpaid"}
+    faults = [fault]
+
+    def write(**given: str) -> str:
+        now = faults.pop() if faults else "none"
+        row = "new" if kind == "creation" else "old"
+        if now != "lost request":
+            rows[row] = given[argument]
+        if now != "none":
+            raise TimeoutError(now)
+        return row
+
+    if kind == "creation":
+        declare = compensable(
+            undo=lambda call: rows.pop(call.result),
+            probe=lambda call: next((row for row, text in rows.items() if text == call.args[argument]), None),
+            late_calls_within=SOON,
+        )
+    else:
+        declare = restorable(
+            read=lambda _: {"text": rows["old"]},
+            write=lambda call: rows.update(old=call.value["text"]),
+            locks=f"{uuid.uuid4()}:{{args.{argument}}}",
+            late_calls_within=SOON,
+        )
+    fields: dict[str, Any] = {argument: str}
+    schema = create_model("Arguments", **fields)
+    tool = declare(StructuredTool(name=tool_name, description="Write.", args_schema=schema, func=write))
+    (step,) = rolled_back_after(sagas, lambda: tool.invoke({argument: "rent"})).steps
+    return str(step.outcome), sorted(rows.values())
+
+
+@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    tool=ORDINARY_NAMES,
+    argument=ORDINARY_NAMES,
+    kind=st.sampled_from(["creation", "update"]),
+    fault=st.sampled_from(["none", "lost request", "lost response"]),
+)
+@example(tool="pay", argument="reference", kind="creation", fault="lost request")
+@example(tool="get_rent", argument="text", kind="update", fault="lost response")
+def test_renaming_changes_no_ending(sagas: Countermand, tool: str, argument: str, kind: str, fault: str) -> None:
+    assert ending_of(sagas, tool, argument, kind, fault) == ending_of(sagas, "write_row", "memo", kind, fault)
+
+
+@pytest.mark.parametrize("status", ["no_funds", "under_review"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_failed_record_that_a_probe_finds_commits_nothing(sagas: Countermand, status: str, *, is_lost: bool) -> None:
+    payments: dict[str, dict[str, str]] = {}
+    parcels: set[str] = set()
+
+    @compensable(undo=lambda call: parcels.discard(call.args["item"]))
+    def ship(item: str) -> None:
+        parcels.add(item)
+
+    @compensable(
+        undo=lambda _: None,
+        undo_by="fenced_key",
+        probe=lambda call: payments.get(call.key),
+        probe_by="key",
+        success=lambda call: call.result["status"] == "paid",
+        refusals=[lambda call: call.result["status"] == "no_funds"],
+        max_attempts=1,
+    )
+    def charge(idempotency_key: str) -> dict[str, str]:
+        payments[idempotency_key] = {"status": status}
+        if is_lost:
+            raise TimeoutError
+        return payments[idempotency_key]
+
+    with suppress(SagaRolledBack), sagas.transaction():
+        ship("lamp")
+        charge()
+
+    assert len(payments) == 1
+    assert not parcels
+
+
+class ShopError(Exception):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("response", "options", "reason"),
+    [
+        (ShopError("shipped"), {"refusals": [ShopError]}, "shipped"),
+        (ShopError("shipped"), {"classify": lambda _: "refused"}, "shipped"),
+        ("shipped", {"refusals": [lambda call: call.result == "shipped"]}, "shipped"),
+        ([True, [False]], {}, "returned False"),
+        (KeyError("number"), {}, "ToolDeclarationError in undo="),
+    ],
+)
+def test_an_undo_that_no_retry_would_help_is_left_to_a_person_at_once(
+    sagas: Countermand, response: object, options: dict[str, Any], reason: str
+) -> None:
+    requests: list[str] = []
+
+    def cancel(call: Call[str]) -> object:
+        requests.append(call.result)
+        if isinstance(response, Exception):
+            raise response
+        return response
+
+    @compensable(undo=cancel, **options)
+    def order() -> str:
+        return "A-1"
+
+    report = rolled_back_after(sagas, order)
+
+    assert requests == ["A-1"]
+    assert report.state == "needs_attention"
+    assert reason in report.model_dump_json()
+
+
+@dataclass(slots=True)
+class Slotted:
+    ok: bool
+
+
+class Named(NamedTuple):
+    status: str
+
+
+@pytest.mark.parametrize("failure", [Slotted(ok=False), [[Named("failed")]], SimpleNamespace(error="busy")], ids=repr)
+def test_an_undo_that_returns_an_error_in_any_container_is_retried(sagas: Countermand, failure: object) -> None:
+    failures = [failure]
+    seats: set[str] = set()
+
+    @compensable(undo=lambda _: failures.pop() if failures else seats.clear())
+    def book() -> None:
+        seats.add("1A")
+
+    rolled_back_after(sagas, book)
+
+    assert not seats
+
+
+def test_a_call_without_a_key_is_resent_if_its_tool_classifies_the_error_as_busy(sagas: Countermand) -> None:
+    errors = [ShopError("database is locked")] * 4
+    orders: list[str] = []
+
+    @compensable(undo=lambda _: orders.clear(), classify=lambda call: "busy" if "locked" in str(call.error) else None)
+    def order() -> None:
+        if errors:
+            raise errors.pop()
+        orders.append("lamp")
+
+    with sagas.transaction():
+        order()
+
+    assert orders == ["lamp"]
+
+
+def test_customers_do_not_wait_for_each_others_carts(sagas: Countermand) -> None:
+    carts = {"ada": {"lamps": 0}, "bob": {"lamps": 0}}
+
+    @restorable(
+        read=lambda call: carts[str(call.principal.user)],
+        write=lambda call: carts[str(call.principal.user)].update(call.value),
+        locks="cart:{principal.user}",
+    )
+    def add_lamp(user: str) -> None:
+        carts[user]["lamps"] = 1
+
+    def shop_as_bob() -> None:
+        with sagas.transaction(principal=Principal(user="bob")):
+            add_lamp("bob")
+
+    bob = Thread(target=shop_as_bob)
+    with sagas.transaction(principal=Principal(user="ada")):
+        add_lamp("ada")
+        bob.start()
+        bob.join()
+
+    assert carts == {"ada": {"lamps": 1}, "bob": {"lamps": 1}}
+
+
+@pytest.mark.parametrize(
+    ("once_per", "email", "booked"),
+    [
+        ("{args.email} {args.at}", None, ["ada", "bob", "ada"]),
+        ("{args.email} {args.at}", "", ["ada", "bob", "ada"]),
+        ("{args.email} {args.at}", "team@example.com", ["ada"]),
+        ("{principal.user} {args.at}", None, ["ada", "bob"]),
+    ],
+)
+def test_a_missing_value_names_no_action(
+    sagas: Countermand, once_per: str, email: str | None, booked: list[str]
+) -> None:
+    tables: list[str] = []
+    evening = uuid.uuid4().hex
+
+    @compensable(undo=lambda call: tables.remove(call.args["guest"]), once_per=once_per)
+    def book_table(guest: str, at: str, email: str | None = None) -> list[str | None]:
+        tables.append(guest)
+        return [at, email]
+
+    for guest in ("ada", "bob", "ada"):
+        with sagas.transaction(principal=Principal(user=guest)):
+            book_table(guest, evening, email)
+
+    assert tables == booked
