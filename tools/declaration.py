@@ -56,7 +56,6 @@ _VALUES = (
     "list_effects",
     "lock_timeout",
     "max_attempts",
-    "max_bytes",
     "money",
     "on_failure",
     "once_per",

@@ -11,7 +11,6 @@ from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.sizes import STORED_MAX_BYTES
 from countermand.saga.model.tool_options import ListedEffect, MoneyMove, OnFailure
 from countermand.tools.call import Call
 from countermand.tools.callbacks import Function
@@ -64,7 +63,6 @@ class ToolOptions(TypedDict, total=False):
             ``continue``.
         after: The tools whose calls in the same message must succeed before this one starts.
         provider: The account whose rate in ``COUNTERMAND_PROVIDER_RATES`` the tool shares.
-        max_bytes: The largest size of the arguments, and of the result, as JSON; by default 256,000.
         formerly: The tool's names in earlier releases, the oldest first.
         approval: Whether a person must approve each call: ``always`` or ``never``. By default, only if it is
             irreversible.
@@ -82,7 +80,6 @@ class ToolOptions(TypedDict, total=False):
     on_failure: OnFailure | None
     after: Sequence[_Name]
     provider: _Name | None
-    max_bytes: Annotated[int, Field(ge=1, le=STORED_MAX_BYTES)]
     formerly: _Name | Sequence[_Name]
     approval: Literal["always", "never"]
     ids: Mapping[_Name, Annotated[str, Field(pattern="^[^/]+$")]]

@@ -28,7 +28,7 @@ from countermand.agents.langgraph.approvals import EditDecision
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.sizes import MAX_BYTES, json_bytes, over_limit
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
@@ -58,7 +58,7 @@ def recorded_arguments(invocation: ToolInvocation) -> JsonObject:
         args = tool.args.model_construct(**values)
 
     recorded = stored_arguments(args)
-    if why := over_limit("arguments", json_bytes(recorded), tool.max_bytes):
+    if why := over_limit("arguments", json_bytes(recorded), MAX_BYTES):
         raise PolicyRefused("schema", why)
     return recorded
 

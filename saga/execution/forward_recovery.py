@@ -48,7 +48,7 @@ from countermand.saga.model.reports import CauseKind, PendingStep
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 from countermand.saga.model.workflow_helpers import missed_heartbeat, wait_until, workflow_logger
 
-NO_RESULT = "it landed, but its result is not known, or is over max_bytes"
+NO_RESULT = "it landed, but its result is not known, or is too large"
 
 _ANNOUNCE_AFTER = timedelta(seconds=1)
 """A shorter recovery is not shown to the user."""

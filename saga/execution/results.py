@@ -25,7 +25,7 @@ from countermand.saga.model.serialization import (
     well_formed,
     well_formed_texts,
 )
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, SEARCHED_CHARACTERS, json_bytes, over_limit
+from countermand.saga.model.sizes import MAX_BYTES, SEARCHED_CHARACTERS, STORED_MAX_BYTES, json_bytes, over_limit
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JSON_OBJECT, CallOutcome, EffectKind, JsonObject, ObjectSnapshot
 
@@ -48,11 +48,10 @@ def result_payload(tool: ToolSpec, result: BaseModel) -> JsonObject:
     except ValueError as error:
         raise UnserializableResult(f"its result can't be kept: {as_one_line(error)}") from error
 
-    size = json_bytes(payload)
-    why = over_limit("result", size, tool.max_bytes)
-    if why is None and activity.client().data_converter.external_storage is None:
-        why = over_limit("result", size, LARGEST_MAX_BYTES, "without an external storage")
-    if why is not None:
+    has_storage = activity.client().data_converter.external_storage is not None
+    limit = STORED_MAX_BYTES if has_storage else MAX_BYTES
+    note = "return a reference instead" if has_storage else "without an external storage"
+    if why := over_limit("result", json_bytes(payload), limit, note):
         raise UnserializableResult(why)
     return payload
 

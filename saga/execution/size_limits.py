@@ -11,7 +11,7 @@ from countermand.saga.model.sizes import (
     HISTORY_BYTES,
     HISTORY_EVENTS,
     IN_FLIGHT_BYTES,
-    LARGEST_MAX_BYTES,
+    MAX_BYTES,
     MAX_STEPS,
     TRANSFER_BYTES,
     json_bytes,
@@ -50,7 +50,7 @@ class InFlightBytesLimiter:
 
 def too_large(step: SagaStep) -> str | None:
     """Why a call's arguments are too large to be sent; None if they are not."""
-    return over_limit("argument", json_bytes(step.args), min(step.tool.max_bytes, LARGEST_MAX_BYTES))
+    return over_limit("argument", json_bytes(step.args), MAX_BYTES)
 
 
 def limit_reached(steps: int) -> str | None:

@@ -10,7 +10,7 @@ from countermand.saga.model.idempotency_keys import ParsedKey, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.serialization import EXACT_VALUE, canonical, violation
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
+from countermand.saga.model.sizes import SINGLE_VALUE_BYTES, json_bytes
 from countermand.saga.model.types import ID_PATTERN, FrozenModel, JsonObject, StepContext, Text
 
 COMPLETE = "countermand.complete"
@@ -127,8 +127,8 @@ class StepCompletion(FrozenModel):
             raise ValueError(problem)
         # That field names Python types to rebuild, which a report from outside must not choose.
         has_exact_value = EXACT_VALUE in (self.result or {})
-        if has_exact_value or json_bytes(self.result) > LARGEST_MAX_BYTES:
-            raise ValueError(f"a result has at most {LARGEST_MAX_BYTES:,} bytes, and no field {EXACT_VALUE}")
+        if has_exact_value or json_bytes(self.result) > SINGLE_VALUE_BYTES:
+            raise ValueError(f"a result has at most {SINGLE_VALUE_BYTES:,} bytes, and no field {EXACT_VALUE}")
         return self
 
     @property

@@ -11,13 +11,16 @@ from pydantic import JsonValue
 from pydantic_core import to_json
 
 MAX_BYTES = 256_000
-"""The limit for a tool's arguments, and for its result, unless the tool declares another one."""
+"""The limit for a tool's arguments, and for its result.
 
-LARGEST_MAX_BYTES = 950_000
-"""The largest arguments, and the largest result that Temporal can keep: both fit into one payload together."""
+The replies to a graph's eight concurrent calls may share a gRPC message. Over 4 MB, Temporal terminates the workflow.
+"""
 
 STORED_MAX_BYTES = 20_000_000
-"""The largest limit that a tool may declare. Results over ``LARGEST_MAX_BYTES`` need an external storage."""
+"""The limit for a result with an external storage, which leaves only a reference in the history."""
+
+SINGLE_VALUE_BYTES = 950_000
+"""The limit for a value that is sent on its own, such as a webhook's result: two fit into one payload."""
 
 INLINE_BYTES = 128_000
 """The limit for the arguments and result in an undo's input; larger ones are read from the saga's histories."""
@@ -61,8 +64,8 @@ def truncated(text: str, limit: int = TEXT_BYTES) -> str:
     return given[: limit - len(mark)].decode("utf-8", "ignore") + mark
 
 
-def over_limit(what: str, size: int, limit: int, whose: str = "the tool's max_bytes") -> str | None:
+def over_limit(what: str, size: int, limit: int, note: str = "pass a reference instead") -> str | None:
     """Return an error message if ``size`` exceeds ``limit``, and otherwise None."""
     if size <= limit:
         return None
-    return f"its {what} has {size:,} bytes as JSON, and may have {limit:,} ({whose})"
+    return f"its {what} has {size:,} bytes as JSON, and may have {limit:,} ({note})"

@@ -20,7 +20,6 @@ from countermand.saga.model.default_timeouts import (
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.policy import Money
-from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_options import (
     Approval,
     ListedEffect,
@@ -128,7 +127,6 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     on_failure: OnFailure | None = None
     after: tuple[str, ...] = ()
     provider: str | None = None
-    max_bytes: int = MAX_BYTES
     argument_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     result_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     untrusted_output: bool = False

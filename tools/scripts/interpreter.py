@@ -28,7 +28,7 @@ from pydantic_monty import (
     ResourceLimits,
 )
 
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, MAX_BYTES, TEXT_BYTES
+from countermand.saga.model.sizes import MAX_BYTES, SINGLE_VALUE_BYTES, TEXT_BYTES
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.tools.scripts.progress import MAX_CALLS, CompletedScriptCall, ScriptProgress, ScriptToolCall
 from countermand.tools.scripts.values import ByteBudget, ValueTooLarge
@@ -90,7 +90,7 @@ def _run(session: MontySession, script: str, answered: Sequence[CompletedScriptC
     state = session.feed_start(script, print_callback=printed)
     answers = iter(answered)
     # The arguments of all calls share a limit, because all earlier calls stay in memory for the next run.
-    arguments_budget = ByteBudget("the arguments of its calls", LARGEST_MAX_BYTES)
+    arguments_budget = ByteBudget("the arguments of its calls", SINGLE_VALUE_BYTES)
 
     while True:
         match state:

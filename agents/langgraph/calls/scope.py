@@ -32,7 +32,6 @@ from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.saga.client.loop_bridge import AsyncCaller, EngineWork, SyncCaller, is_on_loop
 from countermand.saga.model.errors import CountermandError, NoTransaction, ToolDeclarationError
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
 from countermand.saga.model.types import EffectKind, JsonObject
@@ -368,10 +367,8 @@ class CallScope:
         takes_key_or_context = bool(parameters.keys or parameters.contexts)
         # Only a step waits for the other calls of its message (``parallel_calls.py``).
         is_ordered = bool(declared.after)
-        # Only a step can fail its saga, has a result to measure, and is polled while it is pending.
-        needs_executor = (
-            declared.on_failure is not None or declared.max_bytes != MAX_BYTES or tool.definition.may_be_pending
-        )
+        # Only a step can fail its saga, and is polled while it is pending.
+        needs_executor = declared.on_failure is not None or tool.definition.may_be_pending
         return (
             has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
         )

@@ -184,7 +184,6 @@ async def call_under_former_names(settings: Settings, cells: Sequence[Cell]) -> 
 _EXECUTION = [
     Case("timeout", SECOND, "tool:slow", is_given_up, given_effect=FENCED),
     Case("max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
-    Case("max_bytes", 300, f"hold:a, tool:{'x' * 300}", calls("a")),
     Case("provider", "<tool>", "tool:a, tool:b", is_paced),
     Case("after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
     of_effect(

@@ -16,7 +16,6 @@ _METHODS = {"wrap": Countermand.wrap, "transaction": Countermand.transaction}
 
 _IN_GATE = {
     "max_attempts",
-    "max_bytes",
     "on_failure",
     "interrupts_first",
     "summary",

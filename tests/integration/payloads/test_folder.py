@@ -28,7 +28,7 @@ from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 SIZE = 5_000_000
-PLAN = BulkPlan(groups=((("store_huge", Bulk(result=SIZE)),), (("store_huge", Bulk(result=SIZE)),)), end="commit")
+PLAN = BulkPlan(groups=((("store_bulk", Bulk(result=SIZE)),), (("store_bulk", Bulk(result=SIZE)),)), end="commit")
 
 
 @pytest.fixture
@@ -104,5 +104,5 @@ async def test_without_a_folder_a_huge_result_is_undone_with_the_reason(temporal
 
     assert report.state is SagaState.COMPENSATED
     assert report.cause is not None
-    assert "may have 950,000 (without an external storage)" in report.cause.message
+    assert "may have 256,000 (without an external storage)" in report.cause.message
     assert STORE.of("refused") == []

@@ -17,7 +17,6 @@ from countermand import (
     UndoResult,
 )
 from countermand.saga import workflow_saga
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import FrozenModel, JsonObject, SagaOptions
 from countermand.tools import ProbeAnswer
@@ -83,7 +82,17 @@ async def find_bulk(call: Call) -> ProbeResult[Stored]:
     return ProbeResult(ProbeAnswer.NOT_LANDED)
 
 
-async def _store(call: StepContext, bulk: Bulk, body: str) -> Stored:
+@compensable(
+    undo=drop_bulk,
+    undo_by="fenced_key",
+    probe=find_bulk,
+    probe_by="key",
+    idempotent=True,
+    price="free",
+    max_attempts=1,
+)
+async def store_bulk(call: StepContext, bulk: Bulk, body: str) -> Stored:
+    """Store a large object."""
     if bulk.trouble == "refused" or call.key in STORE.tombstones:
         raise ToolRefused("e" * bulk.error)
     if bulk.trouble == "unavailable":
@@ -98,51 +107,7 @@ async def _store(call: StepContext, bulk: Bulk, body: str) -> Stored:
     return Stored(body="r" * bulk.result)
 
 
-@compensable(
-    undo=drop_bulk,
-    undo_by="fenced_key",
-    probe=find_bulk,
-    probe_by="key",
-    idempotent=True,
-    price="free",
-    max_attempts=1,
-    max_bytes=LARGEST_MAX_BYTES,
-)
-async def store_bulk(call: StepContext, bulk: Bulk, body: str) -> Stored:
-    """Store a large object."""
-    return await _store(call, bulk, body)
-
-
-@compensable(
-    undo=drop_bulk,
-    undo_by="fenced_key",
-    probe=find_bulk,
-    probe_by="key",
-    idempotent=True,
-    price="free",
-    max_attempts=1,
-)
-async def store_modest(call: StepContext, bulk: Bulk, body: str) -> Stored:
-    """Store an object within the default size limit."""
-    return await _store(call, bulk, body)
-
-
-@compensable(
-    undo=drop_bulk,
-    undo_by="fenced_key",
-    probe=find_bulk,
-    probe_by="key",
-    idempotent=True,
-    price="free",
-    max_attempts=1,
-    max_bytes=STORED_MAX_BYTES,
-)
-async def store_huge(call: StepContext, bulk: Bulk, body: str) -> Stored:
-    """Store an object that Temporal can't keep."""
-    return await _store(call, bulk, body)
-
-
-TOOLS = Toolset(store_bulk, store_modest, store_huge)
+TOOLS = Toolset(store_bulk)
 
 
 class BulkPlan(FrozenModel):

@@ -29,8 +29,8 @@ from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 KB = 1_000
-SIZES = (KB, 100 * KB, 300 * KB, 900 * KB, 1_200 * KB, 2_200 * KB, 5_000 * KB)
-IN_CI = (KB, 300 * KB, 900 * KB, 2_200 * KB)
+SIZES = (KB, 100 * KB, 150 * KB, 250 * KB, 300 * KB, 2_200 * KB, 5_000 * KB)
+IN_CI = (KB, 150 * KB, 250 * KB, 2_200 * KB)
 
 _CONCURRENCY = 4
 
@@ -41,7 +41,6 @@ class Case(NamedTuple):
     size: int
     part: str
     ending: str
-    tool: str = "store_bulk"
 
 
 def _bulk(size: int, part: str) -> Bulk:
@@ -64,8 +63,7 @@ ENDINGS = ("commit", "rollback", "revoke", "terminate", "residuals", "reset")
 
 def cases_of(sizes: tuple[int, ...]) -> list[Case]:
     """Every combination of size, part and ending."""
-    cases = [Case(*one) for one in itertools.product(sizes, PARTS, ENDINGS)]
-    return cases + [Case(size, part, "rollback", "store_modest") for size in sizes for part in PARTS[:4]]
+    return [Case(*one) for one in itertools.product(sizes, PARTS, ENDINGS)]
 
 
 class RunningWorker(NamedTuple):
@@ -119,7 +117,7 @@ async def _run_case(worker: RunningWorker, case: Case) -> None:
     client, bulk = worker.client, _bulk(case.size, case.part)
     stuck = bulk.model_copy(update={"stuck": True, "undo_error": case.size})
     first = stuck if case.ending == "residuals" else bulk
-    groups = (((case.tool, first),), ((case.tool, bulk), (case.tool, bulk)), (("store_bulk", Bulk()),))
+    groups = ((("store_bulk", first),), (("store_bulk", bulk), ("store_bulk", bulk)), (("store_bulk", Bulk()),))
     end = {"terminate": "wait", "reset": "wait", "rollback": "fail", "residuals": "fail"}.get(case.ending, "commit")
     handle = await client.start_workflow(
         BulkSaga.run,
@@ -203,7 +201,7 @@ async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: Running
 
 @pytest.mark.sampled(every=2)
 async def test_large_parallel_calls_stay_below_the_message_limit(worker: RunningWorker) -> None:
-    group = tuple(("store_bulk", Bulk(args=900 * KB)) for _ in range(8))
+    group = tuple(("store_bulk", Bulk(args=250 * KB)) for _ in range(28))
     handle = await worker.client.start_workflow(
         BulkSaga.run,
         BulkPlan(groups=(group,), end="fail"),
@@ -214,12 +212,12 @@ async def test_large_parallel_calls_stay_below_the_message_limit(worker: Running
     report = await handle.result()
 
     assert report.state is SagaState.COMPENSATED
-    assert [step.outcome for step in report.steps] == [CallOutcome.DONE] * 8
+    assert [step.outcome for step in report.steps] == [CallOutcome.DONE] * 28
     assert STORE.of(handle.id) == []
 
 
 async def test_a_saga_takes_no_step_once_its_history_is_too_large(worker: RunningWorker) -> None:
-    groups = tuple((("store_bulk", Bulk(args=900 * KB)),) for _ in range(20))
+    groups = tuple((("store_bulk", Bulk(args=250 * KB)),) for _ in range(70))
     handle = await worker.client.start_workflow(
         BulkSaga.run,
         BulkPlan(groups=groups, end="commit"),
