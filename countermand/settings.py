@@ -296,7 +296,7 @@ class Settings(BaseSettings):
         default=None,
         ge=0,
         le=24 * 3600,
-        description="How long a run waits for a fault to pass before it rolls back: 30, or 600 in a batch.",
+        description="How long a run waits for a fault to pass, or for one holder of a lock: 30, or 600 in a batch.",
     )
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."

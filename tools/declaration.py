@@ -54,7 +54,6 @@ _VALUES = (
     "independent_undo",
     "late_calls_within",
     "list_effects",
-    "lock_timeout",
     "max_attempts",
     "money",
     "on_failure",

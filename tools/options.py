@@ -101,7 +101,6 @@ class EffectOptions(ToolOptions, total=False):
         interrupts_first: Whether the tool has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one, and still replace it.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
-        lock_timeout: How long a call waits for one holder of a lock; by default 30 seconds.
         once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
         purchase: The argument that names what is bought, so that its payment and its delivery count once.
@@ -119,7 +118,6 @@ class EffectOptions(ToolOptions, total=False):
     interrupts_first: bool
     alternatives: Sequence[_Name] | None
     locks: _Name | Sequence[_Name]
-    lock_timeout: _Duration
     once_per: _Name
     price: Annotated[Callable[[Call], Money | Awaitable[Money]], _TAKES_CALL] | Literal["free"] | None
     purchase: _Name | None

@@ -92,7 +92,7 @@ class StepRunner:
             try:
                 await workflow.wait_condition(lambda: all(other.forward.outcome for other in ahead))
                 await self._ledger.locks.acquire(
-                    [step], step.tool.lock_timeout, used=step.client_options.waited_for_locks
+                    [step], self._ledger.options.lock_timeout, used=step.client_options.waited_for_locks
                 )
                 if step.once_per.action:
                     await claim_or_repeat(step, self._ledger.steps)

@@ -48,10 +48,6 @@ _RECONNECTS_WITHIN = timedelta(seconds=15)
 UNDO_TIMEOUT = timedelta(minutes=5)
 """This is long, because an undo that times out continues in its thread, and would overlap with the next attempt."""
 
-LOCK_TIMEOUT = timedelta(seconds=30)
-"""How long a call waits for what other sagas hold."""
-
-
 _LONGEST_RETRY_AFTER = timedelta(hours=1)
 
 

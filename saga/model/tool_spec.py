@@ -13,7 +13,6 @@ from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
     LATE_WINDOW,
-    LOCK_TIMEOUT,
     MAX_RATE_WAIT,
     UNDO_TIMEOUT,
 )
@@ -121,7 +120,6 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
     declared_timeout: timedelta | None = None
-    lock_timeout: timedelta = LOCK_TIMEOUT
     max_attempts: int | None = None
     independent_undo: bool = False
     on_failure: OnFailure | None = None

@@ -252,6 +252,7 @@ class SagaOptions(FrozenModel):
     Attributes:
         recovery_timeout: How long a call is retried or probed after its first fault, before the saga rolls back. By
             default 30 seconds, and 10 minutes for a batch's line. With zero, only three quick, safe attempts are made.
+            Unless it is zero, it is also how long a call waits for one holder of a lock.
         max_attempts: The most attempts at a call whose tool sets no such limit.
         heal_for: How long an unavailable undo is retried in the background before the saga needs attention.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
@@ -270,3 +271,11 @@ class SagaOptions(FrozenModel):
     def recovery_time(self) -> timedelta:
         """The ``recovery_timeout``, or else the default of a saga for which a person waits."""
         return INTERACTIVE_RECOVERY_TIMEOUT if self.recovery_timeout is None else self.recovery_timeout
+
+    @property
+    def lock_timeout(self) -> timedelta:
+        """How long a call waits for one holder of a lock.
+
+        A ``recovery_timeout`` of zero doesn't apply: sagas that merely overlap would be refused without any fault.
+        """
+        return self.recovery_timeout or INTERACTIVE_RECOVERY_TIMEOUT

@@ -18,7 +18,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand import compensable
+from countermand import Countermand, compensable
 from countermand.saga.audit.keys import create_development_key
 from countermand.settings import Settings
 from countermand.testing.servers import new_namespace
@@ -36,6 +36,11 @@ def settings_for(client: Client, folder: Path) -> Settings:
     create_development_key(folder)
     host = client.service_client.config.target_host
     return Settings(temporal_host=host, namespace=client.namespace, state_folder=folder, accept_plain_payloads=True)
+
+
+def with_deadline(sagas: Countermand, seconds: float) -> Countermand:
+    """Another application on the same servers, whose calls wait this long for a lock, or for a fault to pass."""
+    return Countermand(name=uuid.uuid4().hex, settings=sagas.settings.model_copy(update={"recovery_seconds": seconds}))
 
 
 def simulated_settings(folder: Path) -> Settings:

@@ -118,8 +118,7 @@ class LocalRead:
         """Make attempts until one has a final outcome, and leave that in ``_last``."""
         engine = self._transaction.engine
         request = AttemptRequest(self._tool, ToolOperation.CALL, self._tool.declared_timeout)
-        # The options of a served run are its saga's, since a batch's line has a later deadline.
-        options = self._transaction.saga_client.start.options if self._transaction.served else engine.options
+        options = self._transaction.saga_options
         retries = _ReadRetries(options.recovery_time, self._tool.max_attempts or options.max_attempts)
         await engine.prepare_rate_limit(self._tool)
 

@@ -330,7 +330,7 @@ class StepCall:
         """Wait for the lock queue and for admission, then send the call. Raises ``Overloaded``."""
         engine = self._transaction.engine
         saga_client = self._transaction.saga_client
-        lock_timeout = self._tool.lock_timeout
+        lock_timeout = self._transaction.saga_options.lock_timeout
         async with engine.lock_queues.turn(
             self._queued_locks(), lock_timeout, is_new=not saga_client.started
         ) as ticket:
@@ -359,7 +359,7 @@ class StepCall:
     async def _send(self, caller: WaitingCaller, *, stalled: timedelta) -> SagaReply:
         """Send one request. Raises ``PolicyRefused`` for what only this process can judge.
 
-        ``stalled`` is the part of the tool's ``lock_timeout`` that the call has used up in this process's queues.
+        ``stalled`` is the part of the saga's ``lock_timeout`` that the call has used up in this process's queues.
         """
         transaction = self._transaction
         record = self._record

@@ -47,7 +47,7 @@ from countermand.saga.model.ids import RUN
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import PendingStep, SagaReport, SagaState
 from countermand.saga.model.toolset import has_lifespan, runs_on_worker
-from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.types import JsonObject, Principal, SagaOptions
 from countermand.saga.pipeline.spans import traceparent_of, tracer
 from countermand.saga.policy.limits import InheritedSpending, SessionPolicyState
 from countermand.saga.workflows.messages import ApplicationSagaInput, PauseRequest
@@ -216,6 +216,11 @@ class Transaction:
         # that.
         self._principal: Principal | None = None
         engine.transactions.add(self)
+
+    @property
+    def saga_options(self) -> SagaOptions:
+        """The application's options; for a served run its saga's, since a batch's line has a later deadline."""
+        return self.saga_client.start.options if self.served else self.engine.options
 
     @property
     def is_finished(self) -> bool:

@@ -200,7 +200,6 @@ _EXECUTION = [
         calls("a", "down"),
         given=ONE_ATTEMPT,
     ),
-    not_for_reads("lock_timeout", MOMENT, two_at_once, calls("slow"), given_effect={"locks": "{args.account}"}),
     of_effect("timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1),
     of_effect("compensable.independent_undo", True, "hold:a, tool:stuck, hold:refused", is_overtaken),
 ]

@@ -35,7 +35,7 @@ def with_keys(settings: Settings, *keys: str) -> Countermand:
 
 
 async def test_locks_and_conversations_go_on_without_the_old_key(settings: Settings) -> None:
-    desk = Desk(locks="desk", lock_timeout=timedelta(seconds=10))
+    desk = Desk(locks="desk")
 
     async def order(sagas: Countermand, what: str) -> str:
         chat = sagas.chat(sagas.serve(desk.agent(f"book:{what}"), name="desk"), session="ada")
@@ -63,7 +63,7 @@ async def test_locks_and_conversations_go_on_without_the_old_key(settings: Setti
 
 
 async def test_a_worker_with_two_keys_renews_the_locks_by_itself(settings: Settings) -> None:
-    desk = Desk(locks="desk", lock_timeout=timedelta(seconds=10))
+    desk = Desk(locks="desk")
 
     for keys, what in ([OLD], "flight"), ([NEW, OLD], None), ([NEW], "hotel"):
         async with with_keys(settings, *keys) as sagas, sagas.transaction():

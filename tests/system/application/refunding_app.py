@@ -12,10 +12,9 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from countermand import Call, Countermand, SagaRolledBack, StepContext, compensable
+from countermand import Call, Countermand, SagaRolledBack, Settings, StepContext, compensable
 
 NAME = "refunding"
-_IMPATIENT = timedelta(seconds=5)
 _THREADS = 2
 
 
@@ -35,7 +34,7 @@ def _refund(order: str, key: str) -> str:
     return str(refund)
 
 
-@compensable(undo=_cancel, once_per="{args.order}", lock_timeout=_IMPATIENT)
+@compensable(undo=_cancel, once_per="{args.order}")
 def bare_refund(order: str) -> str:
     return _refund(order, "")
 
@@ -45,7 +44,6 @@ def bare_refund(order: str) -> str:
     probe=_find,
     probe_by="key",
     once_per="{args.order}",
-    lock_timeout=_IMPATIENT,
     late_calls_within=timedelta(milliseconds=100),
 )
 def probed_refund(order: str, call: StepContext) -> str:
@@ -62,7 +60,9 @@ def deliver(sagas: Countermand, folder: Path, order: int) -> None:
 
 
 def _work(folder: Path) -> None:
-    sagas = Countermand(bare_refund, probed_refund, name=NAME, lease=timedelta(seconds=3))
+    # A refund in doubt keeps its lock, so its repeats wait until this deadline.
+    settings = Settings(recovery_seconds=5)
+    sagas = Countermand(bare_refund, probed_refund, name=NAME, settings=settings, lease=timedelta(seconds=3))
 
     def take_requests() -> None:
         for request in sorted(folder.glob("*.request")):

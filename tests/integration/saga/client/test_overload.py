@@ -36,7 +36,7 @@ from countermand import (
 )
 from countermand.saga.model.activity_inputs import StepInput
 from countermand.testing.harness import ToolInterceptor
-from tests.support.own_graphs import Desk, Obedient, simulated_settings
+from tests.support.own_graphs import Desk, Obedient, simulated_settings, with_deadline
 
 DEADLINE = 30
 MORE_THAN_A_LOOPS_THREADS = 33
@@ -64,46 +64,46 @@ async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Coun
 
 @pytest.mark.nightly
 async def test_calls_for_one_lock_wait_in_order_for_as_long_as_their_queue_moves(sagas: Countermand) -> None:
-    """Together they hold the lock for longer than their ``lock_timeout``."""
+    """Together they hold the lock for longer than their recovery deadline."""
     desk = Desk()
 
-    @compensable(
-        undo=lambda call: desk.cancel(call.result), locks="stock of the burst", lock_timeout=timedelta(seconds=4)
-    )
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="stock of the burst")
     async def book(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.15)
         return desk.reserve(what)
 
-    assert await at_once(40, lambda what: buy(sagas, book, what)) == [None] * 40
+    async with with_deadline(sagas, 4) as impatient:
+        assert await at_once(40, lambda what: buy(impatient, book, what)) == [None] * 40
     assert max(abs(desk.made.index(what) - place) for place, what in enumerate(desk.booked)) < 10
 
 
 @pytest.mark.nightly
-async def test_a_call_waits_for_each_holder_as_long_as_its_lock_timeout(sagas: Countermand) -> None:
+async def test_a_call_waits_for_each_holder_as_long_as_its_recovery_deadline(sagas: Countermand) -> None:
     """The sagas have a lock already, so all of them wait in the lock's table. The last one waits for 7 seconds."""
     own = Desk(locks="basket:{args.what}")
     desk = Desk()
 
-    @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock", lock_timeout=timedelta(seconds=5))
+    @compensable(undo=lambda call: desk.cancel(call.result), locks="slow stock")
     async def take(what: str) -> dict[str, int]:
         await asyncio.wait([asyncio.Future[None]()], timeout=0.5)
         return desk.reserve(what)
 
     async def order(what: str) -> None:
-        async with sagas.transaction():
+        async with impatient.transaction():
             await own.book.ainvoke({"what": what})
             await take.ainvoke({"what": what})
 
-    assert await at_once(15, order) == [None] * 15
+    async with with_deadline(sagas, 5) as impatient:
+        assert await at_once(15, order) == [None] * 15
     assert len(desk.booked) == len(own.booked) == 15
 
 
 async def test_all_calls_for_a_lock_that_is_kept_are_refused_after_one_timeout(sagas: Countermand) -> None:
-    desk = Desk(locks="kept stock", lock_timeout=timedelta(seconds=2))
+    desk = Desk(locks="kept stock")
 
-    async with sagas.transaction():
+    async with with_deadline(sagas, 2) as impatient, impatient.transaction():
         await desk.book.ainvoke({"what": "all"})
-        burst = asyncio.create_task(at_once(60, lambda what: buy(sagas, desk.book, what)), context=Context())
+        burst = asyncio.create_task(at_once(60, lambda what: buy(impatient, desk.book, what)), context=Context())
         # Four at a time, they would take 30 seconds.
         endings = await asyncio.wait_for(burst, 20)
 

@@ -7,7 +7,6 @@ import sqlite3
 import uuid
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -43,10 +42,9 @@ from countermand.testing import until
 from countermand.tools import ToolDeclarationError
 from tests.support.deleted_histories import delete_history
 from tests.support.models.clerk import clerk_with
-from tests.support.own_graphs import GO, THREAD, Desk
+from tests.support.own_graphs import GO, THREAD, Desk, with_deadline
 from tests.support.sagas.locks import lose_locks
 
-IMPATIENT = timedelta(milliseconds=200)
 MADE: list[str] = []
 
 
@@ -79,13 +77,19 @@ def ada() -> Principal:
 
 @pytest.fixture
 def desk() -> Desk:
-    return Desk(once_per="{args.what}", lock_timeout=IMPATIENT)
+    return Desk(once_per="{args.what}")
 
 
 @pytest.fixture
-def owner(sagas: Countermand, desk: Desk) -> Generator[Countermand]:
+def impatient(sagas: Countermand) -> Generator[Countermand]:
+    with with_deadline(sagas, 0.2) as impatient:
+        yield impatient
+
+
+@pytest.fixture
+def owner(impatient: Countermand, desk: Desk) -> Generator[Countermand]:
     """An application that has the tool after its sagas have ended, as a revocation requires."""
-    with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as owner:
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=impatient.settings) as owner:
         yield owner
 
 
@@ -222,14 +226,14 @@ async def test_a_call_waits_for_the_first_ones_end(sagas: Countermand, ada: Prin
 
 
 async def test_an_open_saga_keeps_its_action_even_without_its_lock(
-    sagas: Countermand, desk: Desk, ada: Principal
+    impatient: Countermand, desk: Desk, ada: Principal
 ) -> None:
-    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), principal=ada)
+    agent = impatient.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), principal=ada)
     await agent.ainvoke(GO, THREAD, interrupt_after=["tools"])
 
-    assert "busy: once:book:" in _refusal(sagas, ada, desk.book, "seat")
-    await lose_locks(await sagas.client(), "once:book:")
-    assert "busy: the outcome" in _refusal(sagas, ada, desk.book, "seat")
+    assert "busy: once:book:" in _refusal(impatient, ada, desk.book, "seat")
+    await lose_locks(await impatient.client(), "once:book:")
+    assert "busy: the outcome" in _refusal(impatient, ada, desk.book, "seat")
 
     await agent.ainvoke(None, THREAD)
     assert desk.made == ["seat"]
@@ -280,32 +284,32 @@ async def test_a_repeat_never_undoes_the_first_effect(owner: Countermand, desk: 
     ],
 )
 async def test_an_operator_decides(
-    sagas: Countermand, ada: Principal, what: str, choice: ResidualAction, then: str
+    impatient: Countermand, ada: Principal, what: str, choice: ResidualAction, then: str
 ) -> None:
     made: list[str] = []
 
     def cancel(_call: Call) -> None:
         raise ToolRefused("too late")
 
-    @compensable(undo=cancel, once_per="{args.what}", lock_timeout=IMPATIENT)
+    @compensable(undo=cancel, once_per="{args.what}")
     def order(what: str) -> int:
         made.append(what)
         if made == ["lost"]:
             raise TimeoutError
         return len(made)
 
-    report = _roll_back(sagas, ada, order, what)
+    report = _roll_back(impatient, ada, order, what)
     assert report.state is SagaState.NEEDS_ATTENTION
-    assert "busy" in _refusal(sagas, ada, order, what)
+    assert "busy" in _refusal(impatient, ada, order, what)
 
     await decide(
-        await sagas.client(), report.id, ResidualDecision(step_no=1, choice=choice, by="grace", reason="checked")
+        await impatient.client(), report.id, ResidualDecision(step_no=1, choice=choice, by="grace", reason="checked")
     )
 
     if then == "is refused":
-        assert "may have had its effect" in _refusal(sagas, ada, order, what)
+        assert "may have had its effect" in _refusal(impatient, ada, order, what)
     else:
-        assert _commit(sagas, ada, order, what)[0] == len(made)
+        assert _commit(impatient, ada, order, what)[0] == len(made)
     assert len(made) == (2 if then == "runs" else 1)
 
 

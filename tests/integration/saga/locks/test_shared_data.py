@@ -1,17 +1,19 @@
 """Locks in the user's own graph."""
 
 import asyncio
-from datetime import timedelta
+from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
-from countermand import Countermand, SagaRolledBack, ToolRefused
-from tests.support.own_graphs import GO, Desk, chain
+from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused
+from countermand.testing import until
+from tests.support.own_graphs import GO, Desk, chain, with_deadline
 
 
 @pytest.mark.real_temporal
 async def test_a_second_run_finds_the_key_busy(sagas: Countermand) -> None:
-    desk = Desk(locks="thing:{args.what}", lock_timeout=timedelta())
+    desk = Desk(locks="thing:{args.what}")
     holding, tried = asyncio.Event(), asyncio.Event()
 
     async def hold(_state: object) -> None:
@@ -26,7 +28,7 @@ async def test_a_second_run_finds_the_key_busy(sagas: Countermand) -> None:
 
     running = asyncio.create_task(first())
     await holding.wait()
-    async with sagas.transaction(rollback="on_error"):
+    async with with_deadline(sagas, 0.001) as impatient, impatient.transaction(rollback="on_error"):
         with pytest.raises(ToolRefused, match="busy"):
             await desk.book.ainvoke({"what": "map"})
     tried.set()
@@ -34,3 +36,27 @@ async def test_a_second_run_finds_the_key_busy(sagas: Countermand) -> None:
     with pytest.raises(SagaRolledBack):
         await running
     assert (desk.made, desk.booked) == (["map"], [])
+
+
+async def test_sagas_take_turns_with_a_recovery_deadline_of_zero(sagas: Countermand) -> None:
+    desk = Desk(locks="counter")
+    waiter = asyncio.Future[str]()
+
+    async def second() -> None:
+        async with hasty.transaction() as saga:
+            waiter.set_result(saga.id)
+            await desk.book.ainvoke({"what": "second"})
+
+    async def is_waiting() -> bool:
+        with suppress(CountermandError):
+            return bool((await hasty.areport(await waiter)).lock_waits)
+        return False
+
+    async with with_deadline(sagas, 0) as hasty:
+        async with hasty.transaction():
+            await desk.book.ainvoke({"what": "first"})
+            running = asyncio.create_task(second(), context=Context())
+            await until(is_waiting)
+        await running
+
+    assert desk.made == ["first", "second"]

@@ -56,7 +56,6 @@ async def append_text(page: str, text: str) -> Text:
 
 SERVED = Toolset(
     append_text,
-    replace(append_text.declaration, name="append_now", lock_timeout=timedelta()),
     replace(
         append_text.declaration,
         name="engrave",
@@ -65,15 +64,17 @@ SERVED = Toolset(
         undo_name=None,
         approval="never",
     ),
-    replace(
-        append_text.declaration, name="append_with_a", locks=("page:{args.page}", "page:a"), lock_timeout=timedelta()
-    ),
+    replace(append_text.declaration, name="append_with_a", locks=("page:{args.page}", "page:a")),
     pauses.pause_saga,
 )
 
 
 def append(text: str, page: str = "a", tool: str = "append_text") -> PlannedStep:
     return PlannedStep(tool=tool, args={"page": page, "text": text})
+
+
+def impatient(env: SagaEnv) -> SagaEnv:
+    return replace(env, recovery_timeout=timedelta(milliseconds=1))
 
 
 @pytest.fixture
@@ -167,7 +168,7 @@ async def test_a_deadlock_has_one_loser(env: SagaEnv, cycle: str, workflows: int
 async def test_a_call_that_lacks_one_of_its_locks_keeps_none(env: SagaEnv) -> None:
     _, pause = await paused_after(env, append("1", "b"))
 
-    refused = await env.run_plan(append("2", "b", "append_with_a"))
+    refused = await impatient(env).run_plan(append("2", "b", "append_with_a"))
     await env.run_plan(append("3"))
 
     assert (refused.state, pages) == (SagaState.COMPENSATED, {"a": "3", "b": "1"})
@@ -177,7 +178,7 @@ async def test_a_call_that_lacks_one_of_its_locks_keeps_none(env: SagaEnv) -> No
 async def test_a_residual_keeps_its_lock_until_it_is_decided(env: SagaEnv) -> None:
     holder = await env.run_plan(append("!"), REFUSED)
 
-    cause = (await env.run_plan(append("x", tool="append_now"))).cause
+    cause = (await impatient(env).run_plan(append("x"))).cause
     await decide(
         env.client, holder.id, ResidualDecision(step_no=1, choice=ResidualAction.GIVE_UP, by="test", reason="fine")
     )
@@ -243,7 +244,7 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
         return (await locks.describe()).run_id != first_run
 
     await until(has_continued)
-    await env.run_plan(append("x", tool="append_now"))
+    await impatient(env).run_plan(append("x"))
 
     assert pages["a"] == "!"
     await decide(
@@ -341,7 +342,7 @@ async def test_a_deleted_table_is_not_replaced_silently(caplog: pytest.LogCaptur
         holder, pause = await paused_after(env, append("1"))
 
         await delete_history(client, LOCKS)
-        await env.run_plan(append("2", tool="append_now"))
+        await impatient(env).run_plan(append("2"))
         assert pages["a"] == "1"
 
         await terminate(client)
