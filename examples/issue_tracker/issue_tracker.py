@@ -38,25 +38,30 @@ def send(method: str, path: str, **body: object) -> Json:
     return response.json() if response.content else {}
 
 
+def only(found: Json | None, *names: str) -> Json | None:
+    """The fields of an object that an undo compares. Gitea sets others itself, such as ``updated_at``."""
+    return found and {name: found[name] for name in names}
+
+
 @read_only
 def list_issues(repo: str) -> dict[int, str]:
     """The titles of a repository's open issues, by number."""
     return {issue["number"]: issue["title"] for issue in api.get(f"{repo}/issues").raise_for_status().json()}
 
 
-def read_issue(repo: str, number: int) -> Json | None:
-    return get(f"{repo}/issues/{number}")
+ISSUE_LOCK = "issue:{args.repo}#{args.number}"
+EDITABLE = ("title", "body", "state")
 
 
-def write_issue(call: Call) -> None:
-    send("PATCH", f"{call.args['repo']}/issues/{call.args['number']}", **call.value)
+def issue_path(call: Call) -> str:
+    return f"{call.args['repo']}/issues/{call.args['number']}"
 
 
 updates_issue = restorable(
-    read=lambda call: read_issue(call.args["repo"], call.args["number"]),
-    write=write_issue,
-    locks="number:{args.number}:repo:{args.repo}",
-    fields=["title", "body", "state"],
+    read=lambda call: only(get(issue_path(call)), *EDITABLE),
+    write=lambda call: send("PATCH", issue_path(call), **call.value),
+    sets=lambda call: {name: value for name, value in call.args.items() if name in EDITABLE and value is not None},
+    locks=ISSUE_LOCK,
     late_calls_within=ON_LOOPBACK,
 )
 
@@ -75,43 +80,39 @@ def set_state(repo: str, number: int, state: Literal["open", "closed"]) -> None:
 
 def read_labels(call: Call) -> Json | None:
     """An issue's labels, in the form in which they are written."""
-    issue = read_issue(call.args["repo"], call.args["number"])
-    return issue and {"labels": [label["name"] for label in issue["labels"]]}
-
-
-def write_labels(call: Call) -> None:
-    send("PUT", f"{call.args['repo']}/issues/{call.args['number']}/labels", **call.value)
+    issue = get(issue_path(call))
+    return issue and {"labels": sorted(label["name"] for label in issue["labels"])}
 
 
 @restorable(
-    read=read_labels, write=write_labels, locks="number:{args.number}:repo:{args.repo}", late_calls_within=ON_LOOPBACK
+    read=read_labels,
+    write=lambda call: send("PUT", f"{issue_path(call)}/labels", **call.value),
+    sets=lambda call: {"labels": sorted(call.args["labels"])},
+    locks=ISSUE_LOCK,
+    late_calls_within=ON_LOOPBACK,
 )
 def set_labels(repo: str, number: int, labels: list[str]) -> None:
     """Replace the labels of an issue."""
     send("PUT", f"{repo}/issues/{number}/labels", labels=labels)
 
 
+def access_path(call: Call) -> str:
+    return f"{call.args['repo']}/collaborators/{call.args['user']}"
+
+
 def read_access(call: Call) -> Json | None:
     """A collaborator's permission, or None if the user is none."""
     collaborators = api.get(f"{call.args['repo']}/collaborators").raise_for_status().json()
     is_collaborator = any(each["login"] == call.args["user"] for each in collaborators)
-    return get(f"{call.args['repo']}/collaborators/{call.args['user']}/permission") if is_collaborator else None
-
-
-def write_access(call: Call) -> None:
-    send("PUT", f"{call.args['repo']}/collaborators/{call.args['user']}", **call.value)
-
-
-def delete_access(call: Call) -> None:
-    send("DELETE", f"{call.args['repo']}/collaborators/{call.args['user']}")
+    return only(get(f"{access_path(call)}/permission"), "permission") if is_collaborator else None
 
 
 @restorable(
     read=read_access,
-    write=write_access,
-    locks="repo:{args.repo}:user:{args.user}",
-    delete=delete_access,
-    fields=["permission"],
+    write=lambda call: send("PUT", access_path(call), **call.value),
+    delete=lambda call: send("DELETE", access_path(call)),
+    sets=lambda call: {"permission": call.args["permission"]},
+    locks="access:{args.repo}:{args.user}",
     late_calls_within=ON_LOOPBACK,
 )
 def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
@@ -142,52 +143,37 @@ def find_issue(call: Call) -> Json | None:
 
 
 def read_new_issue(call: Call[Json]) -> Json | None:
-    return read_issue(call.args["repo"], call.result["number"])
+    issue = get(f"{call.args['repo']}/issues/{call.result['number']}")
+    return only(issue, *EDITABLE, "labels", "assignees", "comments")
 
 
 def delete_issue(call: Call[Json]) -> None:
     send("DELETE", f"{call.args['repo']}/issues/{call.result['number']}")
 
 
-@compensable(
-    undo=delete_issue,
-    probe=find_issue,
-    probe_by="key",
-    read=read_new_issue,
-    fields=["title", "body", "state", "labels", "assignees", "comments"],
-    late_calls_within=ON_LOOPBACK,
-)
-def open_issue(repo: str, title: str, call: StepContext) -> Json:
+@compensable(undo=delete_issue, probe=find_issue, probe_by="key", read=read_new_issue, late_calls_within=ON_LOOPBACK)
+def open_issue(repo: str, title: str, step: StepContext) -> Json:
     """Open an issue."""
-    return {"number": send("POST", f"{repo}/issues", title=title, body=mark(call.key))["number"]}
+    return {"number": send("POST", f"{repo}/issues", title=title, body=mark(step.key))["number"]}
 
 
 def find_comment(call: Call) -> Json | None:
-    comment = find_marked(f"{call.args['repo']}/issues/{call.args['number']}/comments", call.key)
+    comment = find_marked(f"{issue_path(call)}/comments", call.key)
     return comment and {"id": comment["id"]}
 
 
 def read_comment(call: Call[Json]) -> Json | None:
-    """A comment's text without its mark, so that it can be compared with the call's argument."""
-    comment = get(f"{call.args['repo']}/issues/comments/{call.result['id']}")
-    return comment and {"body": comment["body"].removesuffix(f"\n\n{mark(call.key)}")}
+    return only(get(f"{call.args['repo']}/issues/comments/{call.result['id']}"), "body")
 
 
 def delete_comment(call: Call[Json]) -> None:
     send("DELETE", f"{call.args['repo']}/issues/comments/{call.result['id']}")
 
 
-@compensable(
-    undo=delete_comment,
-    probe=find_comment,
-    probe_by="key",
-    read=read_comment,
-    fields=["body"],
-    late_calls_within=ON_LOOPBACK,
-)
-def comment(repo: str, number: int, body: str, call: StepContext) -> Json:
+@compensable(undo=delete_comment, probe=find_comment, probe_by="key", read=read_comment, late_calls_within=ON_LOOPBACK)
+def comment(repo: str, number: int, body: str, step: StepContext) -> Json:
     """Comment on an issue."""
-    return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(call.key)}")["id"]}
+    return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(step.key)}")["id"]}
 
 
 TOOLS = [list_issues, edit_issue, set_state, set_labels, grant, open_issue, comment]

@@ -24,11 +24,16 @@ api = httpx.Client(base_url=os.environ["CALDAV_URL"], timeout=30)
 ON_LOOPBACK = timedelta(seconds=2)
 
 FIELDS = ("summary", "location", "description", "status")
+EVENT_LOCK = "event:{args.calendar}/{args.uid}"
 
 
-def get(calendar: str, uid: str) -> dict | None:
+def path_of(call: Call) -> str:
+    return f"{call.args['calendar']}/{call.args['uid']}.ics"
+
+
+def get(call: Call) -> dict | None:
     """An event as a whole, or None if it does not exist."""
-    response = api.get(f"{calendar}/{uid}.ics")
+    response = api.get(path_of(call))
     if response.status_code == httpx.codes.NOT_FOUND:
         return None
     ics = response.raise_for_status().text
@@ -42,14 +47,19 @@ def put(calendar: str, uid: str, value: dict, version: str | None) -> None:
     api.put(f"{calendar}/{uid}.ics", content=value["ics"], headers=condition).raise_for_status()
 
 
+def put_back(call: Call) -> None:
+    """Store an event as it was before a call."""
+    put(call.args["calendar"], call.args["uid"], call.value, call.version)
+
+
 def delete(call: Call) -> None:
     """Delete an event, unless it has another version by now."""
-    api.delete(f"{call.args['calendar']}/{call.args['uid']}.ics", headers={"If-Match": call.version}).raise_for_status()
+    api.delete(path_of(call), headers={"If-Match": call.version}).raise_for_status()
 
 
 def get_fields(call: Call) -> dict | None:
     """The fields of an event, or None if it does not exist."""
-    if (stored := get(call.args["calendar"], call.args["uid"])) is None:
+    if (stored := get(call)) is None:
         return None
     event = vobject.readOne(stored["ics"]).vevent
     return {name: event.getChildValue(name) for name in FIELDS} | {"etag": stored["etag"]}
@@ -66,10 +76,16 @@ def put_fields(calendar: str, uid: str, value: dict, version: str | None = None)
     put(calendar, uid, {"ics": document.serialize()}, version or stored.headers["ETag"])
 
 
+def given_fields(call: Call) -> dict:
+    """The fields that a call sets."""
+    return {name: value for name, value in call.args.items() if name in FIELDS}
+
+
 updates_event = restorable(
     read=get_fields,
     write=lambda call: put_fields(call.args["calendar"], call.args["uid"], call.value, call.version),
-    locks="calendar:{args.calendar}:uid:{args.uid}",
+    sets=given_fields,
+    locks=EVENT_LOCK,
     version="etag",
     late_calls_within=ON_LOOPBACK,
 )
@@ -101,10 +117,11 @@ def set_status(calendar: str, uid: str, status: str) -> None:
 
 
 @restorable(
-    read=lambda call: get(call.args["calendar"], call.args["uid"]),
-    write=lambda call: put(call.args["calendar"], call.args["uid"], call.value, call.version),
-    locks="calendar:{args.calendar}:uid:{args.uid}",
+    read=get,
+    write=put_back,
+    locks=EVENT_LOCK,
     delete=delete,
+    sets=given_fields,
     version="etag",
     late_calls_within=ON_LOOPBACK,
 )
@@ -118,10 +135,10 @@ def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None
 
 
 @restorable(
-    read=lambda call: get(call.args["calendar"], call.args["uid"]),
-    write=lambda call: put(call.args["calendar"], call.args["uid"], call.value, call.version),
-    locks="calendar:{args.calendar}:uid:{args.uid}",
-    sets=lambda _: None,
+    read=get,
+    write=put_back,
+    locks=EVENT_LOCK,
+    sets=lambda _: None,  # the event no longer exists
     version="etag",
     late_calls_within=ON_LOOPBACK,
 )

@@ -118,7 +118,8 @@ class Tracker:
         return restorable(
             read=read,
             write=lambda call: grant(call.args["user"], call.value),
-            locks="user:{args.user}",
+            sets=lambda call: call.args["value"],
+            locks=f"{self._name}:{{args.user}}",
             delete=revoke,
             late_calls_within=PROMPT,
         )(grant)

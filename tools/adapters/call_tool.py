@@ -62,11 +62,11 @@ def _undo_outcome_in(result: object) -> object:
         # The caller recognizes the failure in the same way, and the content may not show it.
         return structured
 
-    # Either of these responses says that there was nothing to undo.
+    # Either response says that there was nothing to undo. With more fields, it may be an object that a read returns.
     match structured:
-        case {"result": False}:
+        case {"result": False, **others} if not others:
             return False
-        case {"effective": False}:
+        case {"effective": False, **others} if not others:
             return UndoResult(effective=False)
         case _:
             return content_of(cast("object", result))

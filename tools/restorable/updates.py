@@ -130,14 +130,15 @@ class _UpdateRestorer:
         intended = await self._intended(step, args)
         changed = differing_fields(before, after)
         # If ``sets`` names a field that ``read`` does not show, the call may have changed it under another name.
-        unseen = [name for name, value in intended.items() if value is not None and name not in (after or {})]
+        unseen = _unseen_fields(intended, after)
         if intended and not unseen:
             # ``sets`` names all that the call changes. Any other difference is somebody else's, and is ignored.
             changed = [name for name in changed if name in intended]
         # Say the call closes an issue that was closed already. Then no change is to be expected, and the read is
         # believed. In any other case without a change, the read may have returned the value from before the call.
         was_set_already = bool(intended) and not differing_fields(pick(before, intended), intended)
-        if not (changed or was_set_already):
+        is_partly_hidden = bool(unseen) and set(changed) <= intended.keys()
+        if is_partly_hidden or not (changed or was_set_already):
             return step.snapshot.model_copy(update={"showed_no_change": True})
 
         # Not the intended values: a provider may normalize them, as Kubernetes stores "0.5" as "500m".
@@ -192,6 +193,7 @@ class _UpdateRestorer:
             raise ToolRefused("the value before the call is not known: restore it at the provider")
         call = call_of(args, step)
         observed = await self._reader.read(call)
+        await self._check_shows_all_fields(step, args, observed.fields)
         change = await self._change(step, args, step.snapshot, observed.fields)
         if change.is_gone(observed.fields):
             return UndoResult(effective=False)
@@ -214,6 +216,7 @@ class _UpdateRestorer:
         call = call_of(args, step)
         observed = await self._reader.read(call)
         current = observed.fields
+        await self._check_shows_all_fields(step, args, current)
         change = await self._change(step, args, step.snapshot, current)
         identity = identity_of(step)
         # By these digests, a revocation orders the undos of the sagas that may have changed this object.
@@ -265,6 +268,14 @@ class _UpdateRestorer:
         """The values that a call is to set; empty if its tool does not say."""
         intended = self._sets and await self._sets(call_of(args, step))
         return {} if intended is None else as_fields(intended)
+
+    async def _check_shows_all_fields(self, step: StepContext, args: BaseModel, current: JsonObject | None) -> None:
+        """Raise ``ToolRefused`` if a successful call has set a field that ``read`` omits: its old value is lost."""
+        if current is None or step.snapshot is None or not step.snapshot.showed_no_change:
+            return
+        if unseen := _unseen_fields(await self._intended(step, args), current):
+            advice = "let read return every field that sets= names"
+            raise ToolRefused(for_developer(f"the old value of {', '.join(unseen)} is not known", advice))
 
     async def _deletes(self, call: Call) -> bool:
         """Whether a call is declared to delete its object."""
@@ -403,6 +414,11 @@ class _UpdateRestorer:
             was_empty = all(each.old in (ABSENT, None) for each in not_shown)
             advice = _NULL_OR_ABSENT if was_empty else LEAVE_OUT
             raise UndoConflict(for_developer(message, advice), conflict)
+
+
+def _unseen_fields(intended: JsonObject, fields: JsonObject | None) -> list[str]:
+    """The fields to which a call gives a value, and that its object lacks."""
+    return [name for name, value in intended.items() if value is not None and name not in (fields or {})]
 
 
 def _why_not_restorable(observed: ObjectReadResult) -> str:

@@ -15,7 +15,7 @@ from langchain_core.tools import ToolException
 from pydantic import TypeAdapter
 from sqlalchemy.exc import IntegrityError, OperationalError
 
-from countermand import Guarantees, PartlyDone, ToolRefused
+from countermand import Call, PartlyDone, ToolRefused
 from countermand.saga.model.errors import (
     AtLeastPartlyDone,
     ClassifiedFault,
@@ -25,14 +25,14 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.types import EffectKind, FrozenModel
+from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.raised_errors import ToolErrorClassifier
+from countermand.tools.results import ResultSerializer
 from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider
 
-Call = Callable[[], object]
-Wrapper = Callable[[Call], object]
-
-KEYED = True
-SINGLE_WRITE = True
+Request = Callable[[], object]
+Wrapper = Callable[[Request], object]
 
 
 class BookingFailed(ToolException):
@@ -47,32 +47,32 @@ class Declined(TimeoutError):
     """A timeout with a harmless name."""
 
 
-def direct(call: Call) -> None:
+def direct(call: Request) -> None:
     call()
 
 
-def explicit(call: Call) -> None:
+def explicit(call: Request) -> None:
     try:
         call()
     except Exception as error:
         raise ToolException("it failed") from error
 
 
-def implicit(call: Call) -> None:
+def implicit(call: Request) -> None:
     try:
         call()
     except Exception:  # noqa: BLE001
         raise ToolException("it failed")  # noqa: B904
 
 
-def from_none(call: Call) -> None:
+def from_none(call: Request) -> None:
     try:
         call()
     except Exception:  # noqa: BLE001
         raise ToolException("it failed") from None
 
 
-def after_retries(call: Call) -> None:
+def after_retries(call: Request) -> None:
     errors: list[Exception] = []
     try:
         call()
@@ -81,14 +81,14 @@ def after_retries(call: Call) -> None:
     raise ToolException(*errors)
 
 
-def subclass(call: Call) -> None:
+def subclass(call: Request) -> None:
     try:
         call()
     except Exception as error:
         raise BookingFailed("it failed") from error
 
 
-def nested(call: Call) -> None:
+def nested(call: Request) -> None:
     subclass(partial(from_none, call))
 
 
@@ -103,7 +103,7 @@ def provider() -> Generator[Provider]:
         yield provider
 
 
-def raised_by(wrap: Wrapper, call: Call) -> Exception:
+def raised_by(wrap: Wrapper, call: Request) -> Exception:
     with pytest.raises(Exception) as caught:  # noqa: PT011 - any
         wrap(call)
     return caught.value
@@ -120,7 +120,7 @@ def throw(error: Exception, cause: Exception | None = None) -> None:
 
 
 def judge(error: Exception, **declared: Any) -> ToolError:
-    defaults: dict[str, Any] = {"refusals": None, "guarantees": Guarantees()}
+    defaults: dict[str, Any] = {"refusals": None}
     return ToolErrorClassifier(**defaults | declared).judge(error)
 
 
@@ -167,12 +167,15 @@ def test_a_lost_answer_is_unknown(client: str, provider: Provider, wrap: Wrapper
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_only_a_single_write_is_busy_after_a_429(client: str, provider: Provider, wrap: Wrapper) -> None:
+def test_a_429_is_busy_only_if_that_is_declared(client: str, provider: Provider, wrap: Wrapper) -> None:
     error = error_for(429, client, provider, wrap)
     refusals = (CLIENTS[client][1], stripe.RateLimitError)
+    always_busy = OutcomeClassifier(
+        EffectKind.COMPENSABLE, {"classify": lambda _: "busy"}, ResultSerializer(FrozenModel)
+    )
 
-    busy = judge(error, single_write=SINGLE_WRITE, refusals=())
-    keyed = judge(error, idempotent=KEYED, refusals=refusals)
+    busy = always_busy.tool_error(error, Call({}))
+    keyed = judge(error, idempotent=True, refusals=refusals)
     undeclared = judge(error)
 
     assert isinstance(busy, PresumedRefusal)
@@ -181,7 +184,7 @@ def test_only_a_single_write_is_busy_after_a_429(client: str, provider: Provider
     assert keyed.retry_after == timedelta(seconds=1)
     assert type(judge(error, refusals=refusals)) is ToolRefused
     assert type(undeclared) is ClassifiedFault
-    assert "single_write=True" in str(undeclared)
+    assert 'classify= return "busy"' in str(undeclared)
 
 
 def test_a_429_to_a_read_may_follow_the_write(provider: Provider, wrap: Wrapper) -> None:
@@ -189,7 +192,8 @@ def test_a_429_to_a_read_may_follow_the_write(provider: Provider, wrap: Wrapper)
 
     error = raised_by(wrap, lambda: httpx.get(provider.url).raise_for_status())
 
-    assert type(judge(error, single_write=SINGLE_WRITE)) is ClassifiedFault
+    assert type(judge(error)) is ClassifiedFault
+    assert "busy" not in str(judge(error))
 
 
 @pytest.mark.parametrize(
@@ -283,7 +287,7 @@ def test_the_model_reads_the_tool_exception_of_a_read(cause: Exception | None) -
 )
 def test_no_advice_would_hide_an_effect(error: Exception) -> None:
     assert str(judge(error)).endswith("declare a probe, or take an idempotency_key")
-    assert "declare" not in str(judge(error, idempotent=KEYED))
+    assert "declare" not in str(judge(error, idempotent=True))
 
 
 def test_the_advice_survives_a_long_text() -> None:

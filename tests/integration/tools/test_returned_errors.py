@@ -16,7 +16,10 @@ from tests.support.own_graphs import GO, Scripted, simulated_settings
 from tests.support.providers.flaky_api import WINDOW, FlakyApi, RequestFault, flaky_api
 
 SOON = timedelta(milliseconds=50)
-ANY_ERROR = [lambda result: "error" in result]
+
+
+def has_error(call: Call) -> bool:
+    return "error" in call.result
 
 
 @pytest.fixture
@@ -79,7 +82,7 @@ def test_a_fault_that_a_tool_catches_is_no_refusal(
     @compensable(
         undo=lambda call: api.post(call.args["what"], "old"),
         probe=probe if has_probe else None,
-        refusals=ANY_ERROR,
+        refusals=[has_error],
         late_calls_within=WINDOW,
     )
     def save(what: str) -> dict[str, str]:
@@ -114,7 +117,7 @@ def test_a_probe_confirms_a_returned_refusal_and_claims_no_earlier_effect(
         booked.discard(call.args["what"])
 
     @compensable(
-        undo=cancel, probe=lambda call: call.args["what"] in booked, refusals=ANY_ERROR, late_calls_within=SOON
+        undo=cancel, probe=lambda call: call.args["what"] in booked, refusals=[has_error], late_calls_within=SOON
     )
     def book(what: str) -> dict[str, str]:
         if what == "written":
@@ -154,7 +157,7 @@ def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
     ("returned", "options", "warnings"),
     [
         ("Booked for you.", {}, 1),
-        ("Booked for you.", {"success": len}, 0),
+        ("Booked for you.", {"success": lambda call: call.result}, 0),
         ("Booked for you.", {"refusals": [LookupError]}, 0),
         ("bk_17", {}, 0),
     ],

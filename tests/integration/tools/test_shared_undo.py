@@ -5,7 +5,7 @@ from pydantic import BaseModel
 
 from countermand import Call, SagaState, ToolRefused
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import FrozenModel, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.model.types import FrozenModel, UndoResult
 from countermand.tools import ToolDeclarationError
 from countermand.tools.decorators import compensable, read_only
 from tests.support.plans import PlannedStep
@@ -20,34 +20,16 @@ class Done(FrozenModel):
 
 
 async def undo_any(call: Call[BaseModel]) -> UndoResult:
-    UNDONE[call.key] = (call.args.model_dump(), call.result)
+    UNDONE[call.key] = (call.args, call.result)
     return UndoResult(effective=True)
 
 
-async def always_unknown(_call: Call) -> ProbeResult[Done]:
-    return ProbeResult(ProbeAnswer.UNKNOWN)
-
-
-@compensable(
-    undo=undo_any,
-    undo_by="fenced_key",
-    probe=always_unknown,
-    probe_by="key",
-    idempotent=True,
-    price="free",
-)
+@compensable(undo=undo_any, price="free")
 async def hang_picture(picture: str) -> Done:
     return Done(what=picture)
 
 
-@compensable(
-    undo=undo_any,
-    undo_by="fenced_key",
-    probe=always_unknown,
-    probe_by="key",
-    idempotent=True,
-    price="free",
-)
+@compensable(undo=undo_any, price="free")
 async def paint_wall(wall: str) -> Done:
     return Done(what=wall)
 
@@ -74,18 +56,10 @@ async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: D
     ]
 
 
-async def undo_known_result(_call: Call) -> UndoResult:
-    return UndoResult(effective=True)
-
-
-def test_a_compensation_with_incompatible_parameters_is_rejected() -> None:
+def test_an_undo_by_key_is_rejected_if_its_tool_gets_no_key() -> None:
     async def hang_it(picture: str) -> Done:
         return Done(what=picture)
 
-    declare = compensable(
-        undo=undo_known_result,
-        undo_by="fenced_key",
-        idempotent=True,
-    )
-    with pytest.raises(ToolDeclarationError, match="needs an undo by key"):
+    declare = compensable(undo=undo_any, undo_by="fenced_key", idempotent=True)
+    with pytest.raises(ToolDeclarationError, match="a key that the tool never gets"):
         declare(hang_it)

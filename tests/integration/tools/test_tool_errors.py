@@ -9,7 +9,7 @@ from botocore.exceptions import ClientError
 from langchain_core.tools import ToolException
 from pydantic import BaseModel
 
-from countermand import Countermand, Guarantees, SagaRolledBack, SagaState, compensable
+from countermand import Call, Countermand, SagaRolledBack, SagaState, compensable
 from tests.support.own_graphs import GO, Desk
 from tests.support.sdk_errors import NO_ANSWER, Provider, open_provider, with_boto3, with_httpx
 
@@ -94,15 +94,19 @@ def test_a_429_does_not_repeat_an_earlier_write(sagas: Countermand, desk: Desk, 
     error = rolled_back(sagas, desk.agent("order:lamp", tools=[order]))
 
     assert (error.report.state, provider.effects) == (SagaState.NEEDS_ATTENTION, 1)
-    assert "single_write=True" in str(error)
+    assert 'classify= return "busy"' in str(error)
 
 
-@pytest.mark.parametrize("guarantees", [Guarantees(single_write=True), Guarantees(idempotent=True)])
+def busy_if_throttled(call: Call) -> str | None:
+    return "busy" if call.error.response["ResponseMetadata"]["HTTPStatusCode"] == 429 else None
+
+
+@pytest.mark.parametrize("options", [{"classify": busy_if_throttled}, {"idempotent": True}])
 def test_a_call_is_made_again_after_a_429_if_that_is_safe(
-    sagas: Countermand, desk: Desk, provider: Provider, guarantees: Guarantees
+    sagas: Countermand, desk: Desk, provider: Provider, options: dict[str, Any]
 ) -> None:
     provider.statuses = [429]
-    agent = desk.agent("create_group:shop", tools=[group_tool(provider, guarantees=guarantees)])
+    agent = desk.agent("create_group:shop", tools=[group_tool(provider, **options)])
 
     report = sagas.report(sagas.wrap(agent).invoke(GO))
 

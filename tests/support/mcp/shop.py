@@ -15,7 +15,10 @@ from langchain_core._api import suppress_langchain_beta_warning
 from langchain_core.tools import BaseTool
 from pydantic import BaseModel
 
+from countermand import Call
 from countermand.cli.options.http_server import listen, url_of
+from countermand.tools import call_tool
+from countermand.tools.options import Callback
 from tests.support.contract import Happened
 
 
@@ -125,6 +128,15 @@ async def load_tools(server: str | FastMCP | Client[Any]) -> dict[str, BaseTool]
 
     async with MCPAdapter(server) as adapter:
         return {tool.name: tool for tool in await adapter.list_tools()}
+
+
+def refund_by_key(refund: BaseTool) -> Callback:
+    """An undo that calls a tool with the arguments of ``refund_charge``."""
+
+    async def refund_charge(call: Call) -> object:
+        return await call_tool(refund, original_key=call.key, idempotency_key=call.undo_key)
+
+    return refund_charge
 
 
 @contextmanager

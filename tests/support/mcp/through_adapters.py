@@ -12,18 +12,22 @@ from langchain.agents import create_agent
 from langchain_core.tools import ToolException
 from langchain_mcp_adapters.client import MultiServerMCPClient
 
-from countermand import Countermand, Guarantees, SagaRolledBack, compensable
+from countermand import Call, Countermand, SagaRolledBack, compensable
 from countermand.testing import ScriptedModel
+from countermand.tools import call_tool
 
 
 async def main(url: str) -> None:
     client = MultiServerMCPClient({"shop": {"transport": "http", "url": url}})
     tools = {tool.name: tool for tool in await client.get_tools()}
-    sagas, fenced = Countermand(), Guarantees(idempotent=True, rejects_late_calls=True)
-    # The shop loses three responses. A fourth attempt would get one, and so hide how the error is classified.
+    sagas = Countermand()
+
+    async def refund(call: Call) -> object:
+        return await call_tool(tools["refund_charge"], original_key=call.key, idempotency_key=call.undo_key)
 
     for name, amount, refusals in (("charge", 5, None), ("charge_in_words", 5000, (ToolException,))):
-        declare = compensable(undo=tools["refund_charge"], guarantees=fenced, max_attempts=3, refusals=refusals)
+        # The shop loses three responses. A fourth attempt would get one, and so hide how the error is classified.
+        declare = compensable(undo=refund, undo_by="fenced_key", max_attempts=3, refusals=refusals)
         charge = declare(tools[name])
         agent = create_agent(ScriptedModel.calling(name, {"amount": amount}), [charge])
         try:

@@ -2,9 +2,12 @@
 
 import uuid
 
+from pydantic import BaseModel
+
 from countermand import Pending, UndoResult
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.types import StepContext
+from countermand.tools.call import Call, call_of
 from tests.support.keys import step_context
 
 
@@ -12,6 +15,12 @@ def a_call() -> StepContext:
     """The first attempt at a step of a new saga."""
     saga_id = f"saga-{uuid.uuid4().hex[:12]}"
     return step_context(saga_id)
+
+
+def as_call(step: StepContext, args: BaseModel, result: object = None) -> Call:
+    """What an undo gets. Without a result, the call's response was lost."""
+    call = call_of(args, step)
+    return call if result is None else call.with_result(result)
 
 
 def undo_of(call: StepContext) -> StepContext:

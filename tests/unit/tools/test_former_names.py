@@ -10,17 +10,13 @@ from countermand.saga.model.tool_spec import DeclaredTool
 from countermand.tools import ToolDeclarationError
 
 
-def unbook(result: str) -> None:
-    del result
-
-
 def declare(name: str, formerly: Any = ()) -> DeclaredTool:  # noqa: ANN401 - also invalid ones
     def call(city: str) -> str:
         """Book a trip."""
         return city
 
     call.__name__ = name
-    return compensable(undo=lambda call: unbook(call.result), formerly=formerly)(call)
+    return compensable(undo=lambda _: None, formerly=formerly)(call)
 
 
 def test_a_worker_serves_a_renamed_tool_under_all_its_names() -> None:
@@ -39,5 +35,5 @@ def test_a_former_name_belongs_to_one_tool(other: dict[str, str]) -> None:
 
 @pytest.mark.parametrize("formerly", ["same_name", "", [7]])
 def test_a_former_name_is_another_name(formerly: object) -> None:
-    with pytest.raises(ToolDeclarationError, match="pass the other names that it has had"):
+    with pytest.raises(ToolDeclarationError, match="formerly is "):
         declare("same_name", formerly=formerly)

@@ -17,12 +17,12 @@ class CardError(Exception):
     pass
 
 
-def is_declined(result: str) -> bool:
-    return result == "declined"
+def is_declined(call: Call[str]) -> bool:
+    return call.result == "declined"
 
 
-def is_expired(result: str) -> bool:
-    return result == "expired"
+def is_expired(call: Call[str]) -> bool:
+    return call.result == "expired"
 
 
 async def is_declined_later(call: Call[str]) -> bool:
@@ -58,7 +58,7 @@ async def outcome_of(answer: str | Exception, refusals: object) -> type[Exceptio
         ([CardError], "Error log booked", ClassifiedFault),
         (None, ToolException("too much"), PresumedRefusal),
         ([is_declined], ToolException("too much"), ClassifiedFault),
-        ({CardError}, ToolException("too much"), PresumedRefusal),
+        ((CardError,), ToolException("too much"), PresumedRefusal),
         ([], ToolException("too much"), ClassifiedFault),
         (None, ToolException("the request timed out"), ClassifiedFault),
         ([ToolException], ToolException("502 Bad Gateway"), ClassifiedFault),
@@ -87,19 +87,22 @@ async def test_a_typed_result_that_looks_like_an_error_is_no_success() -> None:
         await charge_card.declaration.forward(CALL, Charge())
 
 
+def pay() -> None: ...
+
+
 @pytest.mark.parametrize(
     "refusals", [CardError, is_declined, "declined", ["declined"], [bool], [CardError()], [KeyboardInterrupt]]
 )
 def test_anything_else_is_rejected(refusals: object) -> None:
     options: dict[str, Any] = {"refusals": refusals}
 
-    with pytest.raises(ToolDeclarationError, match="pass a list of exception classes, and of functions"):
-        compensable(undo=lambda _: None, **options)
+    with pytest.raises(ToolDeclarationError, match="tool 'pay': refusals is "):
+        compensable(undo=lambda _: None, **options)(pay)
 
 
 def test_an_async_function_is_rejected() -> None:
-    with pytest.raises(ToolDeclarationError, match="which is async"):
-        compensable(undo=lambda _: None, refusals=[is_declined_later])
+    with pytest.raises(ToolDeclarationError, match="that is not async"):
+        compensable(undo=lambda _: None, refusals=[is_declined_later])(pay)
 
 
 @pytest.mark.parametrize(

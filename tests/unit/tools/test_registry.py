@@ -114,7 +114,7 @@ def test_a_script_that_imports_itself_has_its_tools_once(run_module: RunModule) 
 
 
 def test_a_cell_of_a_notebook_that_runs_again_replaces_its_tool(run_module: RunModule) -> None:
-    cell = "@compensable(undo=lambda: None)\ndef rent_skis(): ...\nsagas.wrap(agent_with(rent_skis))"
+    cell = "@compensable(undo=lambda _: None)\ndef rent_skis(): ...\nsagas.wrap(agent_with(rent_skis))"
     notebook = run_module(cell)
     exec(cell, notebook)  # noqa: S102
 

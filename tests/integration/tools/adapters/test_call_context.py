@@ -25,11 +25,10 @@ from countermand import (
 )
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.toolset import bound
-from countermand.tools import ToolDeclarationError
+from countermand.tools import ToolDeclarationError, call_tool
 from tests.support.own_graphs import GO, Desk
 
 TENANT = ContextVar("tenant", default="public")
-ONCE = 1
 PROMPT = timedelta(milliseconds=100)
 
 seats: set[tuple[str, str]] = set()
@@ -56,9 +55,7 @@ def free_by_config(what: str, config: RunnableConfig = {}) -> None:  # noqa: B00
     seats.discard((config.get("configurable", {}).get("tenant", "public"), what))
 
 
-@compensable(
-    undo=lambda call: free_by_config.invoke({"what": call.args["what"]}),
-)
+@compensable(undo=lambda call: free_by_config.invoke({"what": call.args["what"]}))
 def seat_by_config(what: str, config: RunnableConfig) -> None:
     seats.add((config.get("configurable", {})["tenant"], what))
 
@@ -87,7 +84,7 @@ def test_each_undo_and_probe_sees_the_context_of_its_call(sagas: Countermand, ca
 async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
     tenants: list[str] = []
 
-    async def note(_call: Call) -> None:
+    async def note() -> None:
         tenants.append(TENANT.get())
 
     with bound(TENANT, "acme"):
@@ -95,7 +92,7 @@ async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
             await irreversible(outbox=True, approval="never")(note)()
         with pytest.raises(SagaRolledBack):
             async with sagas.transaction():
-                raise LookupError(await compensable(undo=note)(note)())
+                raise LookupError(await compensable(undo=lambda _: note())(note)())
 
     assert tenants == ["acme"] * 3
 
@@ -104,9 +101,9 @@ async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Counterma
     loops: dict[str, asyncio.AbstractEventLoop] = {}
     order = {"status": "open"}
 
-    async def owns(order_id: str) -> bool:
+    async def owns(call: Call) -> bool:
         loops["owns"] = asyncio.get_running_loop()
-        return order_id == "A1"
+        return call.args["order_id"] == "A1"
 
     async def sets(_call: Call) -> dict[str, str]:
         loops["sets"] = asyncio.get_running_loop()
@@ -115,7 +112,7 @@ async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Counterma
     def write(call: Call) -> None:
         order.update(call.value)
 
-    @restorable(read=lambda _: {**order}, write=write, locks="object", sets=sets, owns={"order": owns})
+    @restorable(read=lambda _: {**order}, write=write, locks="order:{args.order_id}", sets=sets, owns={"order": owns})
     async def close_order(order_id: str) -> str:
         order["status"] = "closed"
         return order_id
@@ -157,7 +154,8 @@ async def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Counterma
 
 
 def test_an_undo_tool_with_an_optional_config_gets_that_of_the_call(sagas: Countermand) -> None:
-    seat = compensable(undo=free_by_config)(seat_by_config.wrapped.model_copy(update={"name": "seat"}))
+    declare = compensable(undo=lambda call: call_tool(free_by_config, **call.args))
+    seat = declare(seat_by_config.wrapped.model_copy(update={"name": "seat"}))
 
     with pytest.raises(SagaRolledBack), sagas.transaction():
         raise LookupError(seat.invoke({"what": "1A"}, {"configurable": {"tenant": "acme"}}))
@@ -172,5 +170,5 @@ def test_an_undo_that_would_run_on_its_defaults_is_rejected(undo: Any) -> None:
     def seat(what: str, tenant: Annotated[str, InjectedToolArg]) -> None:
         seats.add((tenant, what))
 
-    with pytest.raises(ToolDeclarationError, match="take '"):
+    with pytest.raises(ToolDeclarationError, match="the one parameter 'call'"):
         compensable(undo=undo)(seat)

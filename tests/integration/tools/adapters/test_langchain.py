@@ -11,7 +11,7 @@ from countermand import Call, SagaState, compensable, irreversible, read_only
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.reports import CompensationStatus
 from countermand.saga.model.types import CallOutcome, ProbeAnswer, ProbeResult
-from countermand.tools import ToolDeclarationError
+from countermand.tools import ToolDeclarationError, call_tool
 from order_desk.testing import WorldUnderTest
 from tests.support.mcp.shop import Shop
 from tests.support.plans import Plan, PlannedSaga, PlannedStep
@@ -55,7 +55,10 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
             return ProbeResult(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return ProbeResult(ProbeAnswer.NOT_LANDED)
 
-    book = compensable(undo=cancel_seat, probe=find, probe_by="key")(book_seat).declaration
+    async def cancel(call: Call[Booking]) -> object:
+        return await call_tool(cancel_seat, payment_id=call.result.payment_id, idempotency_key=call.undo_key)
+
+    book = compensable(undo=cancel, probe=find, probe_by="key")(book_seat).declaration
     count = read_only()(seats_left).declaration
     SHOP.paid.clear()
     SHOP.ledger.clear()
@@ -115,6 +118,6 @@ async def test_a_tool_exception_is_a_refusal(house: DemoEnv) -> None:
     assert "the house is sold out" in report.cause.message
 
 
-def test_an_undo_that_asks_for_what_is_not_recorded_is_rejected() -> None:
-    with pytest.raises(ToolDeclarationError, match="tool 'seats_left': its undo asks for 'payment_id'"):
-        compensable(undo=cancel_seat)(seats_left)
+async def test_a_tool_is_not_called_with_arguments_that_do_not_fit() -> None:
+    with pytest.raises(ToolDeclarationError, match="do not fit 'cancel_seat'"):
+        await call_tool(cancel_seat, amount=5)

@@ -32,11 +32,11 @@ from countermand.saga.model.reports import CompensationStatus, StepReport
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import CallOutcome, JsonObject
 from countermand.testing import ScriptedModel
-from countermand.tools import ToolDeclarationError
+from countermand.tools import call_tool
 from countermand.tools.adapters.saga_tool import SagaTool
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
-from tests.support.mcp.shop import Shop, load_tools, open_shop
+from tests.support.mcp.shop import Shop, load_tools, open_shop, refund_by_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.own_graphs import GO, settings_for
@@ -69,9 +69,8 @@ async def tools(opened: Shop) -> dict[str, BaseTool]:
 
 @pytest.fixture(scope="module")
 def charge(tools: dict[str, BaseTool]) -> SagaTool:
-    return compensable(undo=tools["refund_charge"], undo_by="fenced_key", idempotent=True, price="free")(
-        tools["charge"]
-    )
+    declare = compensable(undo=refund_by_key(tools["refund_charge"]), undo_by="fenced_key", price="free")
+    return declare(tools["charge"])
 
 
 @pytest.fixture
@@ -79,7 +78,9 @@ async def adapted(
     tools: dict[str, BaseTool], charge: SagaTool, temporal_local: Client, world: WorldUnderTest
 ) -> AsyncGenerator[DemoEnv]:
     """A worker that serves the shop's tools."""
-    refusing = compensable(undo=tools["refund_charge"], refusals=(ToolException,), price="free")
+    refusing = compensable(
+        undo=refund_by_key(tools["refund_charge"]), undo_by="key", refusals=(ToolException,), price="free"
+    )
     async with served(temporal_local, world, charge, refusing(tools["charge_in_words"])) as env:
         yield env
 
@@ -147,9 +148,20 @@ def test_the_model_neither_sees_nor_sets_the_key(charge: SagaTool) -> None:
         charge.declaration.args.model_validate({"amount": 1, "idempotency_key": "mine"})
 
 
-def test_an_undo_that_needs_a_field_of_the_result_is_rejected(tools: dict[str, BaseTool]) -> None:
-    with pytest.raises(ToolDeclarationError, match="its undo asks for 'payment_id'"):
-        compensable(undo=tools["refund_payment"])(tools["charge"])
+async def test_an_undo_can_not_omit_a_required_argument(tools: dict[str, BaseTool]) -> None:
+    with pytest.raises(ToolException, match="payment_id"):
+        await call_tool(tools["refund_payment"])
+
+
+@pytest.mark.parametrize("field", ["effective", "result", "ok"])
+async def test_an_object_is_read_whole_whatever_its_fields_are_named(field: str) -> None:
+    server = FastMCP("contracts")
+
+    @server.tool
+    def get_contract() -> dict[str, object]:
+        return {"title": "Lease", field: False}
+
+    assert await call_tool((await load_tools(server))["get_contract"]) == {"title": "Lease", field: False}
 
 
 @pytest.fixture(scope="module")
@@ -204,10 +216,9 @@ async def test_an_error_after_the_effect_leaves_the_call_in_doubt(sagas: Counter
         reserved.remove(item)
 
     loaded = await load_tools(server)
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args))
 
-    report = await roll_back(
-        sagas, compensable(undo=loaded["release"])(CHANGES[change](loaded["reserve"])), {"item": "lamp"}
-    )
+    report = await roll_back(sagas, declare(CHANGES[change](loaded["reserve"])), {"item": "lamp"})
 
     assert (report.state, report.steps[0].outcome, reserved) == (
         SagaState.NEEDS_ATTENTION,
@@ -266,13 +277,14 @@ async def test_an_undo_that_answers_with_an_error_is_repeated(sagas: Countermand
         return answer
 
     loaded = await load_tools(server)
+    declare = compensable(undo=lambda call: call_tool(loaded["release"], **call.args))
 
-    report = await roll_back(sagas, compensable(undo=loaded["release"])(loaded["reserve"]), {"item": "lamp"})
+    report = await roll_back(sagas, declare(loaded["reserve"]), {"item": "lamp"})
 
     assert (report.state, reserved) == (SagaState.COMPENSATED, [])
 
 
-async def test_an_undo_gets_the_given_arguments_by_name_and_the_keys_in_any_spelling(sagas: Countermand) -> None:
+async def test_arguments_and_keys_may_have_any_spelling(sagas: Countermand) -> None:
     received: list[dict[str, object]] = []
 
     async def receive(**arguments: object) -> None:
@@ -282,8 +294,13 @@ async def test_an_undo_gets_the_given_arguments_by_name_and_the_keys_in_any_spel
         properties = {field: {"type": "string"} for field in fields} | {"note": {"type": ["string", "null"]}}
         return StructuredTool(name=name, args_schema={"type": "object", "properties": properties}, coroutine=receive)
 
-    undo = described("move_back", "from", "shelf", "originalKey", "Idempotency-Key")
-    move = compensable(undo=undo)(described("move", "from", "shelf", "idempotencyKey"))
+    move_back = described("move_back", "from", "shelf", "originalKey", "Idempotency-Key")
+
+    async def undo(call: Call) -> None:
+        arguments = {"from": call.args["from"], "note": call.args["note"], "Idempotency-Key": call.undo_key}
+        await call_tool(move_back, originalKey=call.key, **arguments)
+
+    move = compensable(undo=undo, undo_by="key")(described("move", "from", "shelf", "idempotencyKey"))
 
     key = (await roll_back(sagas, move, {"from": "A", "note": None})).steps[0].key
 
@@ -296,12 +313,8 @@ async def test_an_undo_gets_the_given_arguments_by_name_and_the_keys_in_any_spel
 async def test_a_function_undoes_a_call_by_a_field_of_its_result(
     sagas: Countermand, tools: dict[str, BaseTool], shop: Shop
 ) -> None:
-    refund = tools["refund_payment"]
-    assert isinstance(refund, StructuredTool)
-
     async def undo(call: Call[tuple[object, dict[str, JsonObject]]]) -> None:
-        assert refund.coroutine is not None
-        await refund.coroutine(payment_id=call.result[1]["structured_content"]["payment_id"])
+        await call_tool(tools["refund_payment"], payment_id=call.result[1]["structured_content"]["payment_id"])
 
     report = await roll_back(sagas, compensable(undo=undo)(tools["charge_once"]), {"amount": 5})
 

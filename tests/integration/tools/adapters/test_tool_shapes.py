@@ -223,7 +223,7 @@ def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Co
 def test_a_declared_function_keeps_its_docstring_and_the_order_of_its_parameters(sagas: Countermand) -> None:
     done: list[tuple[str, int]] = []
 
-    @compensable(undo=done.clear)
+    @compensable(undo=lambda _: done.clear())
     def finish(user: Annotated[str, InjectedToolArg], task: int) -> None:
         """Mark a task as done."""
         done.append((user, task))

@@ -21,6 +21,7 @@ from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import EffectKind, JsonObject, StepContext
 from countermand.tools.adapters.saga_tool_factory import declare_builtin
 from order_desk.testing import WorldUnderTest
+from tests.support.mcp.shop import refund_by_key
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.models.desks import one_agent
 from tests.support.sagas.env import DemoEnv, Talk
@@ -60,10 +61,8 @@ def existing(name: str) -> BaseTool:
 
 @pytest.fixture
 async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
-    tools = [
-        compensable(undo=existing("f_refund"), price="free", timeout=timedelta(seconds=10))(existing(name))
-        for name in SCHEMAS
-    ]
+    declare = compensable(undo=refund_by_key(existing("f_refund")), price="free", timeout=timedelta(seconds=10))
+    tools = [declare(existing(name)) for name in SCHEMAS]
     received.clear()
     async with served(temporal_local, world, *tools) as env:
         yield env

@@ -15,6 +15,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, ProbeResult
 from countermand.saga.recovery.residuals_client import latest_report
 from countermand.testing.servers import until
+from countermand.tools import call_tool
 from countermand.tools.adapters.result_serialization import UntypedResult
 from order_desk.testing import WorldUnderTest
 from tests.support.plans import PlannedStep
@@ -57,9 +58,10 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
 
     report = await roll_back(
         compensable(
-            undo=void,
+            undo=lambda call: call_tool(void, original_key=call.key),
             undo_by="fenced_key",
             probe=_finds_nothing,
+            probe_by="key",
             max_attempts=3,
         )(hold_behind_proxy).declaration
     )
@@ -91,7 +93,12 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         buckets.discard(original_key)
         return "deleted"
 
-    declare = compensable(undo=delete_bucket, idempotent=True, late_calls_within=TIMEOUT, timeout=TIMEOUT)
+    declare = compensable(
+        undo=lambda call: call_tool(delete_bucket, original_key=call.key),
+        undo_by="key",
+        late_calls_within=TIMEOUT,
+        timeout=TIMEOUT,
+    )
 
     report = await roll_back(declare(create_bucket).declaration)
     await arrived.wait()
@@ -117,8 +124,9 @@ async def test_an_error_neither_cancels_another_guests_booking_nor_is_retried(
         return guests.pop(room)
 
     book_room.handle_tool_error = handled
+    declare = compensable(undo=lambda call: call_tool(cancel_room, **call.args), refusals=())
 
-    report = await roll_back(compensable(undo=cancel_room, refusals=())(book_room).declaration)
+    report = await roll_back(declare(book_room).declaration)
 
     assert (guests, requests) == ({"room 7": "Grace"}, ["room 7"])
     assert report.state is SagaState.NEEDS_ATTENTION
@@ -170,6 +178,6 @@ async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: Roll
 
     return_car.handle_tool_error = True
 
-    report = await roll_back(compensable(undo=return_car)(rent_car).declaration)
+    report = await roll_back(compensable(undo=lambda _: call_tool(return_car))(rent_car).declaration)
 
     assert (report.state, cars, outages) == (SagaState.COMPENSATED, [], [])

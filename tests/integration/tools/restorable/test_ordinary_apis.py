@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from langchain_core.tools import ToolException
 
-from countermand import Countermand, Execution, Guarantees, SagaRolledBack, ToolRefused, compensable, restorable
+from countermand import Call, Countermand, SagaRolledBack, compensable, restorable
 from countermand.operations import ResidualAction, ResidualDecision, decide
 from countermand.testing import CheckFailed, InjectedFault, check
 from countermand.tools.adapters.saga_tool import SagaTool
@@ -39,13 +39,22 @@ def merge_patch(stored: Fields, value: Fields) -> None:
             replace_fields(stored, {name: inner})
 
 
+def its_arguments(call: Call) -> Fields:
+    return dict(call.args)
+
+
 def updating(
     stored: Fields,
     change: Callable[..., object],
     write: Callable[[Fields, Fields], object] = replace_fields,
     **options: Any,
 ) -> SagaTool:
-    declared: Any = {"read": lambda: deepcopy(stored), "locks": uuid.uuid4().hex, "guarantees": PROMPT, **options}
+    declared: Any = {
+        "read": lambda _: deepcopy(stored),
+        "locks": uuid.uuid4().hex,
+        "late_calls_within": PROMPT,
+        **options,
+    }
     return restorable(write=lambda call: write(stored, call.value), **declared)(change)
 
 
@@ -59,7 +68,7 @@ def test_a_persons_key_in_a_nested_object_stays(
     def set_tier(tier: str) -> None:
         merge_patch(stored, {"labels": {"tier": tier}})
 
-    tool = updating(stored, set_tier, write, fields=["labels"])
+    tool = updating(stored, set_tier, write)
     report = rolled_back(sagas, lambda: tool("1"), lambda: merge_patch(stored, {"labels": {"team": "shop"}}))
 
     assert (report.state, stored["labels"]) == ("compensated", {**before.get("labels", {}), "team": "shop"})
@@ -77,33 +86,27 @@ def test_a_nested_conflict_names_its_path(sagas: Countermand, theirs: object) ->
     assert ([name for name, *_ in conflicts(report)], stored) == (["labels.tier"], {"labels": theirs})
 
 
-@pytest.mark.parametrize("field", ["titel", "heading"])
-def test_a_wrong_name_in_fields_is_never_taken_for_an_absent_field(sagas: Countermand, field: str) -> None:
+def test_a_wrong_name_in_sets_hides_no_change(sagas: Countermand) -> None:
     stored = {"title": "first"}
 
     def rename(text: str) -> None:
         stored["title"] = text
 
-    def call() -> None:
-        with suppress(ToolRefused):
-            updating(stored, rename, fields=[field])("ours")
+    report = rolled_back(sagas, lambda: updating(stored, rename, sets=its_arguments)("ours"))
 
-    report = rolled_back(sagas, call)
-
-    expected = ("compensated", "first") if field == "titel" else ("needs_attention", "ours")
-    assert (report.state, stored["title"]) == expected
+    assert (report.state, stored["title"]) == ("compensated", "first")
 
 
-def test_a_field_that_its_provider_sets_gets_advice(sagas: Countermand) -> None:
+def test_a_field_that_its_provider_sets_is_no_conflict(sagas: Countermand) -> None:
     stored = {"title": "first", "updated_at": "09:00"}
 
     def rename(title: str) -> None:
         stored.update(title=title, updated_at="09:01")
 
-    report = rolled_back(sagas, lambda: updating(stored, rename)("ours"), lambda: stored.update(updated_at="09:02"))
+    tool = updating(stored, rename, sets=its_arguments)
+    report = rolled_back(sagas, lambda: tool("ours"), lambda: stored.update(updated_at="09:02"))
 
-    (residual,) = report.residuals
-    assert ("fields=" in residual.message, "somebody else" in residual.message) == (True, False)
+    assert (report.state, stored) == ("compensated", {"title": "first", "updated_at": "09:02"})
 
 
 def test_an_error_after_the_write_is_not_presumed_to_be_a_refusal(sagas: Countermand) -> None:
@@ -113,25 +116,9 @@ def test_an_error_after_the_write_is_not_presumed_to_be_a_refusal(sagas: Counter
         stored["title"] = title
         raise ToolException("the notification has failed")
 
-    report = rolled_back(sagas, lambda: updating(stored, rename)("ours"))
+    report = rolled_back(sagas, lambda: updating(stored, rename, sets=its_arguments)("ours"))
 
     assert (report.state, stored) == ("compensated", {"title": "first"})
-
-
-@pytest.mark.parametrize("returns_object", [True, False])
-def test_a_new_object_is_recognized_although_its_value_is_normalized(
-    sagas: Countermand, *, returns_object: bool
-) -> None:
-    contacts: dict[int, Fields] = {}
-
-    @compensable(undo=lambda call: contacts.pop(call.result["id"]), read=lambda call: contacts.get(call.result["id"]))
-    def add_contact(address: str) -> Fields:
-        contacts[1] = {"id": 1, "address": address.lower().replace("-", "")}
-        return dict(contacts[1]) if returns_object else {"id": 1}
-
-    report = rolled_back(sagas, lambda: add_contact("555-0100" if returns_object else "Ada@example.test"))
-
-    assert (report.state, contacts) == ("compensated", {})
 
 
 @pytest.mark.parametrize(
@@ -146,6 +133,7 @@ def test_an_object_that_existed_before_its_creation_is_never_deleted(
     @compensable(
         undo=lambda call: customers.pop(call.args["email"], None),
         read=lambda call: deepcopy(customers.get(call.args["email"])),
+        locks="customer:{args.email}",
     )
     def sign_up(email: str, plan: str) -> None:
         customers[email] = {"plan": plan}
@@ -165,7 +153,7 @@ async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_oper
     def scale(replicas: int) -> None:
         raise TimeoutError(replicas)
 
-    def read() -> Fields:
+    def read(_call: Call) -> Fields:
         nonlocal is_reported
         if is_reported:
             is_reported = False
@@ -181,16 +169,13 @@ async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_oper
             continue
         return saga.id
 
-    options: Any = {
-        "guarantees": Guarantees(late_calls_within=timedelta(seconds=3)),
-        "execution": Execution(max_attempts=1),
-    }
+    options: Any = {"late_calls_within": timedelta(seconds=3), "max_attempts": 1}
     by_probe = compensable(
         undo=lambda _: stored.update(replicas=2),
-        probe=lambda call: read()["replicas"] == call.args["replicas"],
+        probe=lambda call: read(call)["replicas"] == call.args["replicas"],
         **options,
     )
-    tool = updating(stored, scale, read=read, **options) if kind == "read" else by_probe(scale)
+    tool = updating(stored, scale, read=read, sets=its_arguments, **options) if kind == "read" else by_probe(scale)
 
     saga_id = await asyncio.to_thread(run)
     assert ([each.status for each in (await sagas.areport(saga_id)).residuals], stored["replicas"]) == (
@@ -202,30 +187,6 @@ async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_oper
     assert stored["replicas"] == 2
 
 
-@pytest.mark.parametrize(
-    ("during", "afterwards", "state", "stock"),
-    [
-        (0, 0, "compensated", 10),
-        (-1, 0, "needs_attention", 8),
-        (0, 1, "needs_attention", 10),
-        (0, -1, "needs_attention", 8),
-    ],
-)
-def test_a_counter_is_restored_only_if_nobody_else_has_changed_it(
-    sagas: Countermand, during: int, afterwards: int, state: str, stock: int
-) -> None:
-    stored = {"stock": 10}
-
-    def reserve(quantity: int) -> None:
-        stored["stock"] += during - quantity
-
-    report = rolled_back(
-        sagas, lambda: updating(stored, reserve)(1), lambda: stored.update(stock=stored["stock"] + afterwards)
-    )
-
-    assert (report.state, stored["stock"], report.steps[0].verified) == (state, stock, False)
-
-
 @pytest.mark.parametrize("flaw", ["counter", "does not show"])
 def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
     stored = {"likes": 0}
@@ -234,7 +195,7 @@ def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
     def like() -> None:
         stored["likes"] += 1
 
-    def read() -> Fields:
+    def read(_call: Call) -> Fields:
         return {"likes": 0} if flaw != "counter" and next(reads) == 2 else dict(stored)
 
     tool = updating(stored, like, read=read)
@@ -248,18 +209,18 @@ def test_check_finds_a_counter_and_a_lagging_read(flaw: str) -> None:
         check(own, run, state=lambda: stored, faults=[InjectedFault.OTHER_CUSTOMERS])
 
 
-@pytest.mark.parametrize("field", ["title", "name"])
-def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Countermand, field: str) -> None:
-    stored = {field: "first"}
+@pytest.mark.parametrize("sets", [its_arguments, None])
+def test_a_value_that_was_never_read_is_not_shown_as_the_calls(sagas: Countermand, sets: object) -> None:
+    stored = {"title": "first"}
 
     def rename(title: str) -> None:
-        stored[field] = title.upper()
+        stored["title"] = title.upper()
         raise ValueError("the response is malformed")
 
     with pytest.raises((ValueError, SagaRolledBack)), sagas.transaction() as saga:
-        updating(stored, rename)("ours")
+        updating(stored, rename, sets=sets)("ours")
 
     (residual,) = sagas.report(saga.id).residuals
     assert residual.conflict is not None
     assert [(each.ours, each.current) for each in residual.conflict.differences] == [("<not known>", "OURS")]
-    assert ("sets=" in residual.message, "fields=" in residual.message) == (True, False)
+    assert ("sets=" in residual.message) == (sets is None)

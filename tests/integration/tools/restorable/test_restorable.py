@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import count
 
 import pytest
@@ -29,10 +30,10 @@ from countermand import (
     restorable,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
-from countermand.tools import ToolDeclarationError
+from countermand.tools import ToolDeclarationError, call_tool
 from tests.support.mcp.shop import load_tools
 from tests.support.own_graphs import GO, THREAD, asks, says
-from tests.support.tracker import PROMPT, Issue, Tracker
+from tests.support.tracker import PROMPT, Issue, Tracker, only
 
 
 @pytest.fixture
@@ -82,15 +83,15 @@ def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas:
     def write(call: Call) -> None:
         issue.update(call.value)
 
-    declare = restorable(
-        read=lambda _: issue, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.5)
+    declare = partial(
+        restorable, read=lambda _: issue, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.5)
     )
 
-    @declare
+    @declare()
     def take() -> None:
         issue["owner"] = "bot"
 
-    @declare
+    @declare(sets=lambda call: call.args)
     def assign(owner: str) -> str:
         return f"There is no user {owner}."
 
@@ -109,12 +110,12 @@ def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
         # The first read precedes the call, and the second follows it.
         if next(reads) == 3:
             tracker.update(1, {"title": shown})
-        return tracker.get(1)
+        return only(tracker.get(1), "title")
 
     @restorable(
         read=read,
         write=lambda call: tracker.update(1, call.value),
-        fields=["title"],
+        sets=lambda call: call.args,
         locks=uuid.uuid4().hex,
         late_calls_within=timedelta(seconds=0.3),
     )
@@ -220,9 +221,9 @@ def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
     sagas: Countermand, tracker: Tracker, *, lands: bool
 ) -> None:
     @restorable(
-        read=lambda _: tracker.get(1),
+        read=lambda _: only(tracker.get(1), "title"),
         write=lambda call: tracker.update(1, call.value),
-        fields=["title"],
+        sets=lambda call: call.args,
         locks=uuid.uuid4().hex,
         late_calls_within=timedelta(seconds=0.6),
         max_attempts=1,
@@ -255,11 +256,10 @@ def test_a_call_without_an_answer_is_in_doubt_if_its_field_has_a_third_value(
     assert ([left.status for left in report.residuals], tracker.issues[1]["title"]) == (["in_doubt"], "theirs")
 
 
-@pytest.mark.parametrize("declares", [True, False])
 def test_a_change_of_another_field_before_the_second_read_is_not_taken_for_the_calls(
-    sagas: Countermand, tracker: Tracker, *, declares: bool
+    sagas: Countermand, tracker: Tracker
 ) -> None:
-    edit = tracker.editing(sets=(lambda title: {"title": title}) if declares else None)
+    edit = tracker.editing()
     tracker.after_edit = lambda: tracker.update(1, {"body": "theirs"})
 
     rolled_back(sagas, lambda: edit(1, title="ours"))
@@ -268,12 +268,15 @@ def test_a_change_of_another_field_before_the_second_read_is_not_taken_for_the_c
 
 
 def test_with_versions_an_undo_loses_no_change_that_comes_while_it_runs(sagas: Countermand, tracker: Tracker) -> None:
-    def write(number: int, value: Issue, version: int) -> None:
-        if tracker.issues[number]["title"] == "ours":
-            tracker.update(number, {"title": "theirs"})
-        tracker.update(number, value, version)
+    def read(_call: Call) -> Issue | None:
+        return tracker.get(1)
 
-    edit = tracker.editing(write=write, version="version")
+    def write(call: Call) -> None:
+        if tracker.issues[1]["title"] == "ours":
+            tracker.update(1, {"title": "theirs"})
+        tracker.update(1, call.value, call.version)
+
+    edit = tracker.editing(read=read, write=write, version="version")
 
     report = rolled_back(sagas, lambda: edit(1, title="ours"))
 
@@ -295,7 +298,7 @@ def test_sagas_that_change_one_object_take_turns(sagas: Countermand, tracker: Tr
 
 @pytest.mark.parametrize("value", [None, object(), {"title": Decimal(1)}, {"title": "x" * 300_000}])
 def test_a_call_that_could_not_be_undone_is_not_made(sagas: Countermand, tracker: Tracker, value: object) -> None:
-    edit = tracker.editing(read=lambda: value, fields=None)
+    edit = tracker.editing(read=lambda _: value)
 
     with pytest.raises((ToolRefused, SagaRolledBack), match="not run"), sagas.transaction():
         edit(1, title="ours")
@@ -314,7 +317,7 @@ def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Is
         for name in call.value.keys() - before.keys():
             del stored[name]
 
-    @restorable(read=lambda _: stored, write=write, locks="object", late_calls_within=PROMPT)
+    @restorable(read=lambda _: stored, write=write, locks=uuid.uuid4().hex, late_calls_within=PROMPT)
     def change() -> None:
         stored.update(set_to)
 
@@ -331,8 +334,8 @@ def test_only_a_declared_deletion_is_undone_by_writing_the_object_again(
     declare = restorable(
         read=lambda call: tracker.get(call.args["number"]),
         write=write,
-        locks="number:{args.number}",
-        deletes=deletes,
+        locks=uuid.uuid4().hex,
+        sets=(lambda _: None) if deletes else None,
         late_calls_within=PROMPT,
     )
 
@@ -356,18 +359,30 @@ def test_an_approval_shows_the_current_values(sagas: Countermand, tracker: Track
     assert tracker.issues[1]["title"] == "ours"
 
 
-def test_a_call_that_sets_an_uncompared_field_is_not_made(sagas: Countermand, tracker: Tracker) -> None:
-    with pytest.raises((ToolRefused, SagaRolledBack), match="add that to fields="), sagas.transaction():
-        tracker.editing(fields=["title"])(1, body="ours")
+@pytest.mark.parametrize("title", [None, "ours"])
+def test_a_field_that_a_call_sets_and_read_omits_is_reported(
+    sagas: Countermand, tracker: Tracker, title: str | None
+) -> None:
+    edit = tracker.editing(read=lambda _: only(tracker.get(1), "title"))
+
+    report = rolled_back(sagas, lambda: edit(1, title=title, body="ours"))
+
+    assert (report.state, tracker.issues[1]["body"]) == ("needs_attention", "ours")
+    assert "let read return every field" in report.residuals[0].message
+
+
+def test_a_call_whose_object_has_no_name_is_not_made(sagas: Countermand, tracker: Tracker) -> None:
+    with pytest.raises((ToolRefused, SagaRolledBack), match="has no name"), sagas.transaction():
+        tracker.editing(locks="issue:{args.due}")(1, title="ours")
 
     assert tracker.issues[1]["version"] == 1
 
 
 def test_a_declaration_that_cannot_work_is_refused(tracker: Tracker) -> None:
-    with pytest.raises(ToolDeclarationError, match="write must take 'value'"):
-        tracker.editing(write=lambda number: number)
-    with pytest.raises(ToolDeclarationError, match="must take 'version'"):
-        tracker.editing(version="version")
+    with pytest.raises(ToolDeclarationError, match="the one parameter 'call'"):
+        tracker.editing(write=tracker.update)
+    with pytest.raises(ToolDeclarationError, match="name its object"):
+        tracker.editing(locks=[])
 
 
 async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: Tracker) -> None:
@@ -376,7 +391,7 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
     @server.tool
     def get_issue(number: int) -> Issue | None:
         """Read an issue."""
-        return tracker.get(number)
+        return only(tracker.get(number), "title", "body")
 
     @server.tool
     def update_issue(number: int, title: str | None = None, body: str | None = None) -> str:
@@ -386,7 +401,10 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
 
     tools = await load_tools(server)
     update = restorable(
-        read=tools["get_issue"], write=tools["update_issue"], fields=["title", "body"], late_calls_within=PROMPT
+        read=lambda call: call_tool(tools["get_issue"], number=call.args["number"]),
+        write=lambda call: call_tool(tools["update_issue"], number=call.args["number"], **call.value),
+        locks=uuid.uuid4().hex,
+        late_calls_within=PROMPT,
     )(tools["update_issue"])
 
     async def change() -> None:
@@ -436,10 +454,12 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
     assert (report.state, rows) == ("compensated", {1: "visit"})
 
 
-def test_an_undo_with_the_wrong_id_deletes_no_other_object(sagas: Countermand, tracker: Tracker) -> None:
+def test_a_new_object_that_read_never_finds_is_reported(sagas: Countermand, tracker: Tracker) -> None:
+    tracker.delete(2)
+
     report = rolled_back(sagas, lambda: tracker.creating(by="id")("ours"))
 
-    assert (report.state, [*tracker.issues]) == ("needs_attention", [1, 2, 3])
+    assert (report.state, [*tracker.issues]) == ("needs_attention", [1, 3])
 
 
 def test_a_new_object_with_a_persons_comment_is_not_deleted(sagas: Countermand, tracker: Tracker) -> None:

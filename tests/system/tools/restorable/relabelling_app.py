@@ -31,8 +31,8 @@ def write_issue(number: int, value: dict[str, str]) -> None:
 @restorable(
     read=read_issue,
     write=lambda call: write_issue(call.args["number"], call.value),
-    locks="number:{args.number}",
-    fields=["title"],
+    locks="issue:{args.number}",
+    sets=lambda call: {"title": call.args["title"]},
 )
 def retitle(number: int, title: str) -> str:
     """Change the title of an issue."""

@@ -14,7 +14,7 @@ from botocore.exceptions import ClientError
 from requests.adapters import HTTPAdapter
 from urllib3.util.retry import Retry
 
-from countermand import Guarantees, ToolRefused
+from countermand import ToolRefused
 from countermand.saga.model.default_timeouts import parse_retry_after
 from countermand.saga.model.errors import FaultKind
 from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of, was_never_sent
@@ -137,7 +137,7 @@ def test_throttling_by_aws_is_a_rejection_despite_its_status() -> None:
 
 @pytest.mark.parametrize(("retries", "is_refusal"), [(0, True), (1, False)])
 def test_the_refusal_of_a_clients_retry_may_follow_an_effect(retries: int, is_refusal: bool) -> None:
-    rules = ToolErrorClassifier(refusals=(ClientError,), guarantees=Guarantees())
+    rules = ToolErrorClassifier(refusals=(ClientError,))
 
     assert isinstance(rules.judge(aws_error("EntityAlreadyExists", retries)), ToolRefused) is is_refusal
 

@@ -22,7 +22,7 @@ from countermand.tools.providers.aws.tools import (
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
 from tests.support.finishing import finish_call
-from tests.support.providers.tool_calls import a_call, again, undo_of
+from tests.support.providers.tool_calls import a_call, again, as_call, undo_of
 from tests.support.providers.wires import WiresUnderTest
 
 HOST = "ada.example.dev"
@@ -67,7 +67,7 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
     with pytest.raises(ToolUnavailable):
         await launch_instances.declaration.forward(call, args)
     hidden = await world.fault("ec2.DescribeInstances", "stale", times=2, delay_s=3600)
-    undone = await terminate_instances(undo_of(call), None)
+    undone = await terminate_instances(as_call(undo_of(call), args))
     assert isinstance(undone, UndoResult)
     assert undone.effective
     assert await world.fired(hidden) == 2
@@ -77,7 +77,7 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
 async def test_a_launch_after_its_undo_is_refused(world: WorldUnderTest) -> None:
     args, call = await a_launch(), a_call()
     made = await launch_instances.declaration.forward(call, args)
-    await terminate_instances(undo_of(call), made)
+    await terminate_instances(as_call(undo_of(call), args, made))
     with pytest.raises(ToolRefused, match="terminated"):
         await launch_instances.declaration.forward(again(call), args)
     assert await world.active_effects() == []
@@ -87,9 +87,9 @@ async def test_an_undo_waits_until_the_instances_are_terminated(world: WorldUnde
     args, call = await a_launch(), a_call()
     made = await launch_instances.declaration.forward(call, args)
     await world.seed(terminate_delay_s=40)
-    assert isinstance(await terminate_instances(undo_of(call), made), Pending)
+    assert isinstance(await terminate_instances(as_call(undo_of(call), args, made)), Pending)
     await world.advance_clock(60)
-    assert isinstance(await terminate_instances(again(undo_of(call)), made), UndoResult)
+    assert isinstance(await terminate_instances(as_call(again(undo_of(call)), args, made)), UndoResult)
 
 
 @pytest.mark.parametrize("failing", ["elbv2.CreateLoadBalancer", "elbv2.CreateListener"])
@@ -115,11 +115,11 @@ async def test_a_record_that_was_changed_since_is_left_and_reported(world: World
     second, other = await a_route(), a_call()
     await route_host_name.declaration.forward(other, second)
     with pytest.raises(ToolRefused, match="was changed since, and is left as it is"):
-        await restore_host_name(undo_of(call), **dict(first), result=made)
+        await restore_host_name(as_call(undo_of(call), first, made))
     with pytest.raises(ToolRefused, match="InvalidChangeBatch"):
         await route_host_name.declaration.forward(a_call(), first)
-    assert (await restore_host_name(undo_of(other), **dict(second), result=None)).effective
-    assert (await restore_host_name(undo_of(call), **dict(first), result=made)).effective
+    assert (await restore_host_name(as_call(undo_of(other), second))).effective
+    assert (await restore_host_name(as_call(undo_of(call), first, made))).effective
     assert [one for one in await world.active_effects() if one.kind == "record"] == []
 
 

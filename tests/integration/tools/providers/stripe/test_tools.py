@@ -20,7 +20,7 @@ from countermand.tools.providers.stripe.tools import (
 )
 from order_desk.testing import WorldUnderTest
 from tests.support.contract import check_tool
-from tests.support.providers.tool_calls import a_call, again, finished, undo_of
+from tests.support.providers.tool_calls import a_call, again, as_call, finished, undo_of
 from tests.support.providers.wires import WiresUnderTest
 
 DAY = 24 * 60 * 60
@@ -54,8 +54,8 @@ async def test_a_charge_whose_answer_was_lost_is_refunded_once(kind: str, world:
     await world.fault(CAPTURE, kind, effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
         await capture_card_payment.declaration.forward(call, args)
-    assert finished(await refund_card_payment(undo_of(call), **dict(args), result=None)).effective
-    assert finished(await refund_card_payment(again(undo_of(call)), **dict(args), result=None)).effective
+    assert finished(await refund_card_payment(as_call(undo_of(call), args))).effective
+    assert finished(await refund_card_payment(as_call(again(undo_of(call)), args))).effective
     assert await refunded(world) == [18_500]
 
 
@@ -65,9 +65,9 @@ async def test_a_refund_is_not_repeated_after_its_key_expired(world: WorldUnderT
     assert captured.total.amount == 10_000
     await world.fault("stripe.create_refund", "drop", effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
-        await refund_card_payment(undo_of(call), **dict(args), result=captured)
+        await refund_card_payment(as_call(undo_of(call), args, captured))
     await world.advance_clock(3 * DAY)
-    undone = finished(await refund_card_payment(again(undo_of(call)), **dict(args), result=captured))
+    undone = finished(await refund_card_payment(as_call(again(undo_of(call)), args, captured)))
     assert undone.effective
     assert await refunded(world) == [10_000]
 
@@ -78,7 +78,7 @@ async def test_a_hold_without_a_result_is_found_after_its_key_expired(world: Wor
     await world.advance_clock(2 * DAY)
     # An older payment is not in the list of recent ones, only in the search index.
     await world.fault("stripe.list_payment_intents", "stale", delay_s=3600)
-    assert finished(await release_card_payment(undo_of(call), **dict(args), result=None)).effective
+    assert finished(await release_card_payment(as_call(undo_of(call), args))).effective
     assert await world.active_effects() == []
 
 
@@ -91,7 +91,7 @@ async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_
     assert await hold_card_payment.declaration.forward(again(again(call)), args) == held
     assert await world.fired(fault) == 1
     assert [one.key for one in await world.ledger()] == [derive_key(call.key, "2")]
-    assert finished(await release_card_payment(undo_of(call), **dict(args), result=None)).effective
+    assert finished(await release_card_payment(as_call(undo_of(call), args))).effective
 
 
 async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: WorldUnderTest) -> None:
@@ -100,10 +100,10 @@ async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: World
     late = asyncio.ensure_future(hold_card_payment.declaration.forward(call, args))
     await until(lambda: world.fired(fault))
     with pytest.raises(ToolUnavailable) as waiting:
-        await release_card_payment(undo_of(call), **dict(args), result=None)
+        await release_card_payment(as_call(undo_of(call), args))
     assert waiting.value.retry_after
     await late
-    assert finished(await release_card_payment(again(undo_of(call)), **dict(args), result=None)).effective
+    assert finished(await release_card_payment(as_call(again(undo_of(call)), args))).effective
     assert await world.active_effects() == []
 
 
@@ -111,7 +111,7 @@ async def test_a_declined_card_is_refused_and_leaves_nothing(world: WorldUnderTe
     args, call = await a_hold("pm_card_visa_chargeDeclinedInsufficientFunds"), a_call()
     with pytest.raises(ToolRefused, match="declined"):
         await hold_card_payment.declaration.forward(call, args)
-    assert not finished(await release_card_payment(undo_of(call), **dict(args), result=None)).effective
+    assert not finished(await release_card_payment(as_call(undo_of(call), args))).effective
     assert await world.ledger() == []
 
 
@@ -119,13 +119,13 @@ async def test_disputed_and_refunded_payments_are_told_apart() -> None:
     disputed, call = await a_capture("pm_card_createDispute"), a_call()
     captured = await capture_card_payment.declaration.forward(call, disputed)
     with pytest.raises(ToolRefused, match="charged back"):
-        await refund_card_payment(undo_of(call), **dict(disputed), result=captured)
+        await refund_card_payment(as_call(undo_of(call), disputed, captured))
 
     args, first = await a_capture(), a_call()
     captured = await capture_card_payment.declaration.forward(first, args)
-    await refund_card_payment(undo_of(first), **dict(args), result=captured)
+    await refund_card_payment(as_call(undo_of(first), args, captured))
     by_hand = first.model_copy(update={"key": undo_key_of(first.step_key, ":by-hand")})
-    undone = finished(await refund_card_payment(by_hand, **dict(args), result=captured))
+    undone = finished(await refund_card_payment(as_call(by_hand, args, captured)))
     assert (undone.effective, undone.detail) == (False, "it was already refunded")
 
 

@@ -34,7 +34,7 @@ from countermand.tools.providers.aws.tools import (
     terminate_instances,
 )
 from tests.support.finishing import finish_call
-from tests.support.providers.tool_calls import a_call, finished, undo_of
+from tests.support.providers.tool_calls import a_call, as_call, finished, undo_of
 from tests.support.servers.redis_servers import free_port
 
 HOST = "ada.example.dev"
@@ -95,11 +95,8 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
         [step.step_key] for step in (launching, balancing, routing)
     ]
 
-    assert (await restore_host_name(undo_of(routing), **dict(route), result=routed)).effective
-    assert finished(await delete_balancer(undo_of(balancing), balancer)).effective
-    assert finished(await terminate_instances(undo_of(launching), instances)).effective
-    assert [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None] == [
-        [],
-        [],
-        [],
-    ]
+    assert (await restore_host_name(as_call(undo_of(routing), route, routed))).effective
+    assert finished(await delete_balancer(as_call(undo_of(balancing), balance, balancer))).effective
+    assert finished(await terminate_instances(as_call(undo_of(launching), launch, instances))).effective
+    left = [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None]
+    assert left == [[], [], []]
