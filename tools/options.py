@@ -11,7 +11,6 @@ from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.sizes import STORED_MAX_BYTES
 from countermand.saga.model.tool_options import ListedEffect, MoneyMove, OnFailure
 from countermand.tools.call import Call
 from countermand.tools.callbacks import Function
@@ -72,7 +71,6 @@ class ToolOptions(TypedDict, total=False):
             ``continue``.
         after: The tools whose calls in the same message must succeed before this one starts.
         provider: The account whose rate in ``COUNTERMAND_PROVIDER_RATES`` the tool shares.
-        max_bytes: The largest size of the arguments, and of the result, as JSON; by default 256,000.
         formerly: The tool's names in earlier releases, the oldest first.
         approval: Whether a person must approve each call: ``always`` or ``never``. By default, only if it is
             irreversible.
@@ -90,7 +88,6 @@ class ToolOptions(TypedDict, total=False):
     on_failure: OnFailure | None
     after: Sequence[_Name]
     provider: _Name | None
-    max_bytes: Annotated[int, Field(ge=1, le=STORED_MAX_BYTES)]
     formerly: _Name | Sequence[_Name]
     approval: Literal["always", "never"]
     ids: Mapping[_Name, Annotated[str, Field(pattern="^[^/]+$")]]
@@ -112,7 +109,6 @@ class EffectOptions(ToolOptions, total=False):
         interrupts_first: Whether the tool has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one, and still replace it.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
-        lock_timeout: How long a call waits for one holder of a lock; by default 30 seconds.
         once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.
         purchase: The argument that names what is bought, so that its payment and its delivery count once.
@@ -130,7 +126,6 @@ class EffectOptions(ToolOptions, total=False):
     interrupts_first: bool
     alternatives: Sequence[_Name] | None
     locks: _Name | Sequence[_Name]
-    lock_timeout: _Duration
     once_per: _Name
     price: Annotated[Callable[[Call], Money | Awaitable[Money]], _TAKES_CALL] | Literal["free"] | None
     purchase: _Name | None

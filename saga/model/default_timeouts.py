@@ -48,10 +48,6 @@ _RECONNECTS_WITHIN = timedelta(seconds=15)
 EFFECT_TIMEOUT = timedelta(minutes=5)
 """The default for a write or its undo. Giving one up early would fail a slow call that works without a saga."""
 
-LOCK_TIMEOUT = timedelta(seconds=30)
-"""How long a call waits for what other sagas hold."""
-
-
 _LONGEST_RETRY_AFTER = timedelta(hours=1)
 
 

@@ -14,13 +14,11 @@ from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
     EFFECT_TIMEOUT,
     LATE_WINDOW,
-    LOCK_TIMEOUT,
     MAX_RATE_WAIT,
 )
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.policy import Money
-from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool_options import (
     Approval,
     ListedEffect,
@@ -122,13 +120,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
     declared_timeout: timedelta | None = None
-    lock_timeout: timedelta = LOCK_TIMEOUT
     max_attempts: int | None = None
     independent_undo: bool = False
     on_failure: OnFailure | None = None
     after: tuple[str, ...] = ()
     provider: str | None = None
-    max_bytes: int = MAX_BYTES
     argument_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     result_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     untrusted_output: bool = False
