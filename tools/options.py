@@ -6,7 +6,7 @@ from datetime import timedelta
 from functools import cache
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, TypeAdapter, ValidationError
 from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
@@ -56,6 +56,8 @@ _IS_SYNC = AfterValidator(_is_sync)
 Callback = Annotated[Callable[[Call], object], _TAKES_CALL]
 Predicate = Annotated[Callback, _IS_SYNC]
 _Name = Annotated[str, Field(min_length=1)]
+# A literal alone would accept 0.
+_False = Annotated[Literal[False], BeforeValidator(TypeAdapter[bool](StrictBool).validate_python)]
 _Duration = Annotated[timedelta, Field(ge=timedelta(), le=timedelta(days=365))]
 
 
@@ -93,7 +95,7 @@ class ToolOptions(TypedDict, total=False):
     ids: Mapping[_Name, Annotated[str, Field(pattern="^[^/]+$")]]
     owns: Callback | None
     trusted_output: bool | Sequence[_Name]
-    sensitive: Sequence[_Name] | Literal[False] | None
+    sensitive: Sequence[_Name] | _False | None
 
 
 class EffectOptions(ToolOptions, total=False):

@@ -14,7 +14,7 @@ PACKAGES = (
     *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
 )
 
-FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "check")
+FIRST = ("Countermand", "compensable", "irreversible", "Call", "SagaRolledBack", "SagaReport", "check")
 
 
 def directive(module: str, name: str) -> str:

@@ -110,7 +110,7 @@ def _check_is_not_method(tool: BaseTool) -> None:
     if first_parameter == "self":
         raise ToolDeclarationError(
             f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
-            f"compensable(undo=client.cancel)(client.{tool.name})"
+            f"compensable(undo=...)(client.{tool.name})"
         )
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields
 from datetime import timedelta
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -27,9 +28,16 @@ from countermand.agents.langgraph.options import NESTING, OptionNestingRule, Tra
 from countermand.runtime.doctor.facts import VARIABLES
 from countermand.saga import SagaOptions
 from countermand.saga.model.exception_formatting import counted
-from countermand.saga.model.tool_options import ToolOptions
 from countermand.settings import PREFIX
-from countermand.tools.decorators import EffectOptions
+from countermand.tools.options import (
+    AllOptions,
+    CompensableOptions,
+    EffectOptions,
+    IrreversibleOptions,
+    ProbeOptions,
+    RestorableOptions,
+    ToolOptions,
+)
 from tests.unit.docs.blocks import ROOT
 
 COMMAND = "python -m tests.unit.docs.tables"
@@ -112,9 +120,21 @@ def options_table(owner: Callable[..., object]) -> str:
 
 
 def _tool_options_table() -> str:
-    """The decorators' ``**options``. A ``TypedDict`` has no defaults, so their descriptions name them."""
-    described = _described(EffectOptions.__annotations__, EffectOptions, ToolOptions)
-    return _table(("option", "meaning"), ((f"`{name}`", text) for name, text in described.items()))
+    """The decorators' options. A ``TypedDict`` has no defaults, so their descriptions name them."""
+    groups = {
+        "`@compensable`": (countermand.compensable, CompensableOptions),
+        "`@restorable`": (countermand.restorable, RestorableOptions),
+        "`@irreversible`": (IrreversibleOptions,),
+        "`@compensable` and `@irreversible`": (ProbeOptions,),
+        "All three": (EffectOptions,),
+        "All three and `@read_only`": (ToolOptions,),
+    }
+    names = _described(AllOptions.__annotations__, *chain(*groups.values()))
+    tables: list[str] = []
+    for title, owners in groups.items():
+        rows = [(f"`{name}`", text) for owner in owners for name, text in _descriptions(owner).items() if name in names]
+        tables.append(f"{title}:\n\n{_table(('option', 'meaning'), rows)}")
+    return "\n".join(tables)
 
 
 def _nesting_table() -> str:
@@ -145,14 +165,6 @@ _WITH_OPTIONS = (
     Countermand,
     Countermand.wrap,
     Countermand.transaction,
-    countermand.compensable,
-    countermand.restorable,
-    countermand.irreversible,
-    countermand.Guarantees,
-    countermand.Execution,
-    countermand.Trust,
-    countermand.Cost,
-    countermand.Monitoring,
     countermand.Policy,
     countermand.Limits,
     countermand.Selection,

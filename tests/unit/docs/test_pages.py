@@ -116,3 +116,7 @@ def test_llms_txt_lists_the_pages_of_the_contents() -> None:
 )
 def test_a_page_shows_a_commands_whole_output_or_marks_what_it_omits(shown: str, is_same: bool) -> None:
     assert matches(shown, "undone: hotel undone: flight\n") is is_same
+
+
+def test_the_reference_for_tools_stays_short() -> None:
+    assert len((ROOT / "docs/reference/tools.md").read_text().split()) <= 2_500

@@ -89,7 +89,7 @@ def test_the_models_tool_does_not_reach_past_the_last_order(desk: Desk, tmp_path
 
     give = irreversible(approval="never")(tool("give")(hand_over))
     ship = compensable(undo=lambda _: False)(tool("ship")(hand_over))
-    with Countermand(desk.book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
+    with Countermand(desk.book, give, ship, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
         agent: Any = create_agent(Obedient(script=()), [desk.book, give, ship, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
         chat = sagas.chat(sagas.serve(agent, name="desk"))
         for message in ("book:flight", *later, "revoke_transaction:"):
