@@ -98,11 +98,6 @@ def is_key(name: str) -> bool:
     return _normalized(name) in {"idempotencykey", "xidempotencykey"}
 
 
-def is_original_key(name: str) -> bool:
-    """Whether a field of a compensation holds the key of the call it undoes, in any naming style."""
-    return _normalized(name) == "originalkey"
-
-
 def find_idempotency_key(args: JsonValue) -> str | None:
     """The path of the first idempotency key in a call's arguments, at any depth, or None.
 

@@ -62,7 +62,7 @@ def test_a_named_application_replaces_the_demo() -> None:
             "no_such_module:sagas",
             "COUNTERMAND_APP names 'no_such_module:sagas', which can't be imported: No module named",
         ),
-        ("wrong_tools:sagas", "tool 'look_away': unknown option 'undo'"),
+        ("wrong_tools:sagas", "tool 'look_away': its decorator has no option 'undo'"),
     ],
 )
 def test_a_module_that_cannot_be_loaded_is_reported_by_name(tools: str, message: str) -> None:

@@ -112,7 +112,7 @@ async def test_async_owns_and_sets_run_on_the_applications_loop(sagas: Counterma
     def write(call: Call) -> None:
         order.update(call.value)
 
-    @restorable(read=lambda _: {**order}, write=write, locks="order:{args.order_id}", sets=sets, owns={"order": owns})
+    @restorable(read=lambda _: {**order}, write=write, locks="order:{args.order_id}", sets=sets, owns=owns)
     async def close_order(order_id: str) -> str:
         order["status"] = "closed"
         return order_id

@@ -169,6 +169,8 @@ async def test_a_tool_runs_only_with_the_lifespan_of_its_toolset(
     assert rack == ["coat"]
 
 
-def test_a_tool_that_runs_only_as_a_step_is_no_undo() -> None:
-    with pytest.raises(ToolDeclarationError, match="can't be an undo"):
-        compensable(undo=update_balance)
+def test_a_tool_is_no_undo() -> None:
+    def deposit() -> None: ...
+
+    with pytest.raises(ToolDeclarationError, match="the one parameter 'call'"):
+        compensable(undo=update_balance)(deposit)

@@ -233,11 +233,11 @@ async def test_a_script_has_its_callers_context(sagas: Countermand, desk: Desk) 
 
 
 def test_only_the_ids_that_a_scripts_calls_return_are_owned(sagas: Countermand, desk: Desk) -> None:
-    @read_only
+    @read_only(ids={"result.order_id": "order"})
     def find_order() -> dict[str, str]:
         return {"order_id": "o1"}
 
-    @compensable(undo=lambda call: desk.cancel(call.result))
+    @compensable(undo=lambda call: desk.cancel(call.result), ids={"order_id": "order"})
     def ship(order_id: str) -> dict[str, int]:
         return desk.reserve(order_id)
 
