@@ -30,7 +30,8 @@ def check_named_arguments(tool: ToolSpec, alternatives: Sequence[str]) -> None:
     for option, named in (("alternatives", alternatives), ("purchase", [tool.purchase] if tool.purchase else [])):
         if unknown := set(named) - arguments:
             raise ToolDeclarationError(
-                f"tool {tool.name!r}: {option} names {min(unknown)!r}, which is not one of its arguments"
+                f"tool {tool.name!r}: {option} names {min(unknown)!r}, which is not one of its arguments: "
+                f"choose from {', '.join(arguments)}"
             )
 
     for template in tool.locks:

@@ -178,7 +178,7 @@ class SpendingTracker:
     def _check_declares_cost(self, call: ValidatedCall) -> None:
         """Refuse an effect that is under a limit but declares no cost. It could spend money that is never counted."""
         tool = call.tool
-        # ``free`` is set by ``cost="free"``. A tool that declares nothing has neither.
+        # ``free`` is set by ``price="free"``. A tool that declares nothing has neither.
         declares_cost = tool.price is not None or tool.free
         if tool.effect is EffectKind.READ or declares_cost:
             return

@@ -31,7 +31,7 @@ from countermand import (
 from countermand.testing import CheckFailed, InjectedFault, OfflineModel, ScriptedModel, check
 from countermand.testing.fault_check import CheckReport
 from countermand.tools.adapters.saga_tool import SagaTool
-from tests.support.tracker import Tracker
+from tests.support.tracker import Tracker, only
 
 SOON = timedelta(milliseconds=1)
 REGION = ContextVar("region", default="none")
@@ -496,7 +496,7 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
         tracker.update(call.args["number"], call.value)
 
     @restorable(
-        read=lambda call: {"title": tracker.issues[call.args["number"]]["title"]},
+        read=lambda call: only(tracker.get(call.args["number"]), "title"),
         write=write,
         locks="issue:{args.number}",
     )
@@ -528,7 +528,14 @@ def test_an_undo_that_deletes_a_persons_comment_is_found(*, reads: bool) -> None
 def test_a_provider_that_ignores_versions_is_found(*, checks_versions: bool) -> None:
     tracker = Tracker()
     tracker.checks_versions = checks_versions
-    edit = tracker.editing(write=tracker.update, version="version")
+
+    def read(call: Call) -> object:
+        return only(tracker.get(call.args["number"]), "title", "version")
+
+    def write(call: Call) -> None:
+        tracker.update(call.args["number"], call.value, call.version)
+
+    edit = tracker.editing(read=read, write=write, version="version")
 
     said = check_tracker(tracker, edit, {"number": 1, "title": "ours"}, InjectedFault.STALE_VERSION)
 

@@ -165,10 +165,10 @@ def test_work_that_an_undo_returns_is_finished(sagas: Countermand, desk: Desk, s
     failed.set_exception(ConnectionError())
     futures = [None, failed]
     undos: dict[str, Any] = {
-        "coroutine": lambda result: cancel(result=result),
-        "list": lambda result: [cancel(result)],
-        "generator": lambda result: (desk.cancel(booking) for booking in [result]),
-        "future": lambda result: futures.pop() or desk.cancel(result),
+        "coroutine": lambda call: cancel(call.result),
+        "list": lambda call: [cancel(call.result)],
+        "generator": lambda call: (desk.cancel(booking) for booking in [call.result]),
+        "future": lambda call: futures.pop() or desk.cancel(call.result),
     }
     with pytest.raises(SagaRolledBack), sagas.transaction():
         raise LookupError(compensable(undo=undos[shape])(desk.reserve)("seat"))

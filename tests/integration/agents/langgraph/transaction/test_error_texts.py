@@ -159,7 +159,7 @@ def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
 def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
     sagas: Countermand, caplog: pytest.LogCaptureFixture
 ) -> None:
-    errors = [KeyError("second"), KeyError("first")]
+    errors = [RuntimeError("second"), RuntimeError("first")]
 
     def cancel(_call: Call) -> None:
         if errors:
@@ -172,10 +172,10 @@ def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(
         hire.invoke({})
         raise ValueError
 
-    logged = [record for record in caplog.records if "KeyError" in record.getMessage() or record.exc_info]
+    logged = [record for record in caplog.records if "RuntimeError" in record.getMessage() or record.exc_info]
     assert [(record.getMessage().split()[-1], bool(record.exc_info)) for record in logged] == [
-        ("'first'", True),
-        ("'second'", False),
+        ("first", True),
+        ("second", False),
     ]
 
 

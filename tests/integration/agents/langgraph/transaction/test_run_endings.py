@@ -30,7 +30,6 @@ from countermand import (
 from countermand.saga import TemporalUnreachable
 from countermand.saga.history.temporal_queries import if_found
 from countermand.testing import until
-from countermand.tools import ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -219,7 +218,7 @@ def test_a_tool_without_a_cost_does_not_slip_under_a_limit(sagas: Countermand, d
     assert desk.made == []
 
 
-async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Countermand) -> None:
+async def test_an_undo_gets_its_call_also_under_a_running_loop(sagas: Countermand) -> None:
     held: set[object] = set()
 
     async def release(call: Call) -> None:
@@ -229,8 +228,6 @@ async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Count
     def hold(idempotency_key: str, seats: int = 2) -> None:
         held.add((idempotency_key, "ada", seats))
 
-    with pytest.raises(ToolDeclarationError, match="asks for the principal"), sagas.transaction():
-        hold()
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction(principal=Principal(user="ada")):
         raise LookupError(hold())
 
