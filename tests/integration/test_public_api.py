@@ -32,7 +32,7 @@ PUBLIC = {
         SagaFailed SagaNotFound SagaOptions TemporalUnreachable ToolMissing served_tools workflow_saga
     """,
     "countermand.tools": """
-        EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError derive_key
+        EffectStatus JsonObject ListedEffect ProbeAnswer Queued ToolDeclarationError call_tool derive_key
     """,
     "countermand.operations": """
         AuditSigner InvalidCompletion NoSuchResidual NotRevocable ResidualAction ResidualDecision ResidualsUnresponsive
@@ -57,12 +57,12 @@ PUBLIC = {
 """Once a name is published, deprecate it before you remove it, as docs/compatibility.md describes."""
 
 UNEXPORTED = """
-    ApprovalRequest CallOutcome CheckReport Conversation DeclaredTool EffectOptions
+    ApprovalRequest CallOutcome CheckReport CompensableOptions Conversation DeclaredTool IrreversibleOptions
     ExpectedOutcome FaultOutcome FaultTrial JobConfirmation JobPhase BatchLineResult LockWait ModelCost
     ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
-    ServedGraph ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope
+    RestorableOptions ServedGraph ToolError ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope
 """
 """The other classes in public signatures. Export one only if users have to write its name."""
 

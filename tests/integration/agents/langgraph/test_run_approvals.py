@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand import (
+    Call,
     Countermand,
     Money,
     NothingToResume,
@@ -227,7 +228,11 @@ async def test_a_rejection_in_the_inbox_is_final(sagas: Countermand, temporal_lo
 
 def test_an_approval_covers_only_the_price_that_it_has_shown(sagas: Countermand) -> None:
     prices = [100]
-    desk = Desk(approval="always", price=lambda _: Money(amount=prices[-1], currency="eur"))
+
+    def price(_call: Call) -> Money:
+        return Money(amount=prices[-1], currency="eur")
+
+    desk = Desk(approval="always", price=price)
     graph = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
     graph.invoke(GO, THREAD)
     prices.append(900)

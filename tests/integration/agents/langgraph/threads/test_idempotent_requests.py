@@ -241,7 +241,10 @@ def test_an_entrypoint_is_run_once(sagas: Countermand, desk: Desk) -> None:
 
 
 def test_the_limits_of_a_session_hold_for_runs_with_keys(sagas: Countermand) -> None:
-    desk = Desk(price=lambda _: Money(amount=60, currency="eur"))
+    def price(_call: Call) -> Money:
+        return Money(amount=60, currency="eur")
+
+    desk = Desk(price=price)
     policy = Policy(limits=Limits(session=Limit(money=Money(amount=100, currency="eur"))))
     graph = cast("Any", create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
     agent = sagas.wrap(graph, policy=policy)

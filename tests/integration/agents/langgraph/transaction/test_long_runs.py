@@ -37,7 +37,9 @@ class Bank:
         self.answer: object = None
         self.log: list[str] = []
 
-        @compensable(undo=lambda call: self.recall(call.reference), undo_by="reference", probe=lambda _: self.answer)
+        @compensable(
+            undo=lambda call: self.recall(str(call.reference)), undo_by="reference", probe=lambda _: self.answer
+        )
         def pay(what: str) -> dict[str, int] | Pending:
             self.log.append(f"pay {what}")
             return Pending(
