@@ -73,13 +73,14 @@ def _check_identifies_action(tool: ToolSpec, argument: str) -> None:
     Calls are compared by their recorded JSON. The second call would pass for another action, and take effect too.
     """
     subject = f"tool {tool.name!r}: once_per names {argument!r}"
-    schemas: dict[str, Any] = tool.args.model_json_schema(by_alias=False).get("properties", {})
+    root = tool.args.model_json_schema(by_alias=False)
+    schemas: dict[str, Any] = root.get("properties", {})
     if argument not in schemas:
         raise ToolDeclarationError(f"{subject}, which is not one of its arguments")
 
     # JSON Schema also allows ``true`` in place of an object.
     schema: JsonObject = schemas[argument] if isinstance(schemas[argument], dict) else {}
-    if schema.get("type") in ("array", "object"):
+    if _may_be_collection(schema, root.get("$defs", {})):
         raise ToolDeclarationError(f"{subject}, which is not a single value")
 
     field = tool.args.model_fields.get(argument)
@@ -92,6 +93,13 @@ def _check_identifies_action(tool: ToolSpec, argument: str) -> None:
     # would differ from a call that passes the default.
     if field is None and schema.get("default") is not None:
         raise ToolDeclarationError(f"{subject}: remove its default from the JSON schema")
+
+
+def _may_be_collection(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> bool:
+    """Whether a schema allows a list or an object, also as a model or an optional one."""
+    branches = [schema, *schema.get("anyOf", ())]
+    resolved = [definitions.get(branch.get("$ref", "").rpartition("/")[2], branch) for branch in branches]
+    return any(branch.get("type") in ("array", "object") for branch in resolved)
 
 
 def _has_many_spellings(hint: object) -> bool:

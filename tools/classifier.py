@@ -4,7 +4,7 @@ One declaration judges all three::
 
     it returns or raises              a call       a probe                     an undo
     a success                         is done      has found the effect        is done
-    a result in ``refusals``          is refused   by key: the call failed     is left to a person
+    a result in ``refusals``          is refused   can't tell                  is left to a person
     an exception in ``refusals``      is refused   can't tell                  is left to a person
     a result that fails ``success``   is unknown   can't tell                  (``success`` describes only the call)
     any other error                   is unknown   is retried                  is retried
@@ -12,6 +12,7 @@ One declaration judges all three::
 ``tools/raised_errors.py`` has the rules for exceptions, and ``tools/results.py`` the common forms of returned errors.
 """
 
+import inspect
 import sys
 import time
 import traceback
@@ -64,19 +65,21 @@ class OutcomeClassifier:
         effect: The tool's kind of effect.
         options: Its declaration.
         results: Records its results.
+        content_of: Picks the part of a result that a model reads.
         forwards: Whether the tool only passes its calls on to a server, as an MCP tool does.
     """
 
     effect: EffectKind
     options: AllOptions
     results: ResultSerializer
+    content_of: Callable[[object], object]
     forwards: bool = False
 
     # Returned values.
 
-    def check_result(self, call: Call, content: object) -> None:
-        """Raise the ``ToolError`` that a call's result means, unless it is a success. A model reads its ``content``."""
-        finished(call.result)
+    def check_result(self, call: Call) -> None:
+        """Raise the ``ToolError`` that a call's result means, unless it is a success."""
+        content = self.content_of(finished(call.result))
         if self.effect is EffectKind.READ:
             # A read has no effect that could be in doubt, so its model simply gets the result, whatever that says.
             return
@@ -121,16 +124,15 @@ class OutcomeClassifier:
 
     def _found(self, call: Call) -> ProbeResult[BaseModel]:
         """Judge a record that a probe has found like the call's own result: providers keep failed payments too."""
+        content = self.content_of(call.result)
         try:
-            self.check_result(call, call.result)
-        except ReturnedRefusal as refusal:
-            if self.options.get("probe_by", "values") == "values":
-                # The record may be that of an earlier, equal call.
-                return ProbeResult(ProbeAnswer.UNKNOWN)
-            return ProbeResult(ProbeAnswer.NOT_LANDED, failure=str(refusal))
+            self.check_result(call)
+        except ReturnedRefusal:
+            # This does not prove "no effect": the record may be an earlier call's, or may have changed since.
+            return ProbeResult(ProbeAnswer.UNKNOWN)
         except ClassifiedFault as fault:
-            if fault.kind.is_transient or failure_in(call.result, call.args):
-                raise ToolUnavailable(f"the probe returned {as_text(call.result):.120}") from fault
+            if fault.kind.is_transient or failure_in(content, call.args):
+                raise ToolUnavailable(f"the probe returned {as_text(content):.120}") from fault
             log_for_saga(f"the probe can't tell, because {fault}")
             return ProbeResult(ProbeAnswer.UNKNOWN)
         return ProbeResult(ProbeAnswer.LANDED, self.results.record(call.result))
@@ -149,7 +151,8 @@ class OutcomeClassifier:
                 continue
             if self.matches_refusal(call.with_result(response)):
                 kind = ToolUnavailable if fault_in(response, call.args) else ToolRefused
-                raise kind(f"the undo returned {as_text(response):.200}")
+                advice = "refusals= matches that; if it is a success, let the undo return None"
+                raise kind(for_developer(f"the undo returned {as_text(response):.200}", advice))
             if failure := failure_in(response, echoed):
                 raise ToolUnavailable(f"the undo returned {failure}")
         return returned if isinstance(returned, UndoResult) else UndoResult(effective=returned is not False)
@@ -167,7 +170,7 @@ class OutcomeClassifier:
         if self.options.get("success"):
             return self.matches_refusal(call)
         # A result that no function matches counts as a success, so the error of a function must not be ignored.
-        return any(predicate(call) for predicate in self._refusal_predicates)
+        return any(_is_true(predicate(call)) for predicate in self._refusal_predicates)
 
     @property
     def _refusal_predicates(self) -> list[Predicate]:
@@ -292,9 +295,16 @@ class OutcomeClassifier:
 def matches(predicate: Callable[[Any], object], given: object) -> bool:
     """Apply a function that may not fit a result's type: many tools return a dict, or the text of an error."""
     try:
-        return bool(predicate(given))
+        return _is_true(predicate(given))
     except _WRONG_SHAPE:
         return False
+
+
+def _is_true(verdict: object) -> bool:
+    if inspect.isawaitable(verdict):
+        # It is true, whatever it would return.
+        raise ToolDeclarationError("it returned a coroutine: pass a function that needs no await")
+    return bool(verdict)
 
 
 def _error_of_class(error_class: object, message: str, retry_after: timedelta | None) -> ToolError | None:

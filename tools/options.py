@@ -77,7 +77,7 @@ class ToolOptions(TypedDict, total=False):
         approval: Whether a person must approve each call: ``always`` or ``never``. By default, only if it is
             irreversible.
         ids: The kind of id in arguments and in fields of the result: ``{"payment_id": "payment"}``. Such an argument
-            must hold an id that a tool has returned in the conversation. ``"result.id"`` names only a result's field.
+            must hold an id that a tool has returned in the conversation. ``"result.items.id"`` is a path in the result.
         owns: Must return True for the call to be made: whether ``call.principal`` owns what ``call.args`` names.
         trusted_output: False if the result has text by third parties, such as an e-mail; or the only fields that they
             can't have written.

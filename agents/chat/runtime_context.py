@@ -5,12 +5,14 @@ the CSV cell ``false`` would reach a ``bool`` field as a text, which is true.
 """
 
 from collections.abc import Mapping
+from dataclasses import is_dataclass
 from functools import lru_cache
 from inspect import get_annotations
 from typing import Any, NotRequired, Required, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, create_model
 from pydantic.dataclasses import is_pydantic_dataclass
+from typing_extensions import ReadOnly
 
 from countermand.agents.middleware.turn_context import TurnContext
 from countermand.saga.model.types import ANONYMOUS, Principal
@@ -69,9 +71,15 @@ def with_line_values(schema: type | None, filled: dict[str, object] | None, valu
     if _validates_itself(schema):
         # Its constructor would silently ignore the name of a field that has an alias.
         return TypeAdapter[object](schema).validate_python(fields, by_name=True)
-    if values and (missing := getattr(schema, "__required_keys__", set[str]()) - fields.keys()):
+    if values and (missing := _required_keys(schema) - fields.keys()):
         raise TypeError(f"{min(missing)} is required, and has no value")
-    return schema(**fields)
+    return schema(**fields) if is_dataclass(schema) else fields
+
+
+def _required_keys(schema: type) -> set[str]:
+    """The keys that a ``TypedDict`` requires. Python overlooks ``NotRequired`` in annotations that are texts."""
+    hints = get_type_hints(schema, include_extras=True)
+    return {name for name in getattr(schema, "__required_keys__", ()) if get_origin(hints[name]) is not NotRequired}
 
 
 def _converted(schema: type, name: str, value: object) -> object:
@@ -107,7 +115,7 @@ def _validates_itself(schema: type) -> bool:
 def _model_of_field(schema: type, name: str) -> type[BaseModel]:
     """A model whose only field, ``value``, has the type of one field of a schema."""
     annotation: Any = get_type_hints(schema, include_extras=True)[name]
-    if get_origin(annotation) in {Required, NotRequired}:
+    while get_origin(annotation) in {Required, NotRequired, ReadOnly}:
         (annotation,) = get_args(annotation)
     config = ConfigDict(arbitrary_types_allowed=True)
     return create_model("ContextField", __config__=config, value=(annotation, ...))

@@ -10,8 +10,7 @@ from typing import NamedTuple
 from pydantic import JsonValue
 
 KEY = "idempotency_key"
-ORIGINAL_KEY = "original_key"
-"""Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
+"""The parameter that Countermand fills with a call's idempotency key."""
 
 
 RECOVER = "recover/"

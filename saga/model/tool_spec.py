@@ -82,7 +82,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
         free: Whether a tool without a ``price`` is known to cost nothing, as by ``price="free"``.
         argument_ids: The arguments in the option ``ids``, under their names and aliases, with their kinds.
-        result_ids: The same for the fields of the result.
+        result_ids: The same for the paths in the result.
         untrusted_output: Whether a result taints its session: ``trusted_output`` is not True.
         trusted_fields: If set, the only fields of the result that can be the source of a sensitive value.
         sensitive: If set, the values of these arguments are traced to their sources, and the links in all others.

@@ -99,7 +99,6 @@ class OuterCall(OuterAttempt):
         """Judge an inner call, whose arguments have the digest ``args``. Raises ``ToolDeclarationError``."""
         if self._violation:
             raise self._violation
-        self._has_read_untrusted |= inner.untrusted_output
         needs_step = self._rules_of_any_call(inner)
         is_effect = inner.effect is not EffectKind.READ
         if is_effect:
@@ -107,8 +106,13 @@ class OuterCall(OuterAttempt):
         for rule, applies in needs_step.items():
             if applies:
                 self.forbid(inner.name, args, rule)
+        self._has_read_untrusted |= inner.untrusted_output
         if is_effect:
             self.verdicts.append(InnerVerdict(tool=inner.name, args=args, rule="nested"))
+
+    @property
+    def _is_tainted(self) -> bool:
+        return self.rules.is_tainted or self._has_read_untrusted
 
     def _rules_of_any_call(self, inner: ToolSpec) -> dict[str, bool]:
         policy = self.rules.policy
@@ -119,6 +123,7 @@ class OuterCall(OuterAttempt):
             "approval": approval not in asks_nobody,
             # Limits, ``all_or_none``, and whatever else names a tool.
             "policy": inner.name in policy.model_copy(update={"approvals": {}}).ruled_tools,
+            "taint": self._is_tainted and bool(inner.sensitive),
             "ownership": policy.check_ownership and bool(inner.owns or inner.argument_ids),
         }
 
@@ -129,7 +134,9 @@ class OuterCall(OuterAttempt):
             inner.effect.value: outer.effect not in {inner.effect, EffectKind.IRREVERSIBLE},
             "price": self.rules.policy.limits.bounds_purchases and not inner.free,
             "paid_by": inner.paid_by is not None,
-            "taint": any([self.rules.is_tainted, self._has_read_untrusted, outer.untrusted_output]),
+            "taint": any([self._is_tainted, inner.untrusted_output, outer.untrusted_output]),
+            # The outer call is resent after any fault, and would repeat the inner effect.
+            "idempotent": outer.idempotent and not inner.idempotent,
             "locks": bool(inner.locks),
             "once_per": bool(inner.once_per),
             "outbox": inner.outbox,

@@ -7,9 +7,9 @@ then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and ``refun
 Here ``payment`` is the id's kind. The policy takes no field for an id because of its name.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache, partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from pydantic import BaseModel, JsonValue
 from temporalio import workflow
@@ -22,7 +22,9 @@ from countermand.saga.model.activity_inputs import ProposedCall, owns_name
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.workflow_helpers import despite_late_heartbeats
 from countermand.saga.policy.calls import ValidatedCall
 
@@ -35,7 +37,7 @@ _KindOfField = Callable[[str], str | None]
 
 
 class ResourceId(NamedTuple):
-    """An id in a call's arguments or result: in ``{"order_id": "17"}``, the value ``17`` of the kind ``order``."""
+    """An id in a call's arguments: in ``{"order_id": "17"}``, the value ``17`` of the kind ``order``."""
 
     field: str
     kind: str
@@ -49,8 +51,27 @@ class ResourceId(NamedTuple):
 
 def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    returned = ids_in(result, tool.result_ids.get, in_result=True)
-    return [found.qualified for found in returned if len(found.value) <= MAX_ID]
+    # A result that is not an object is recorded as ``{"result": ...}``.
+    is_wrapped = isinstance(result, dict) and result.keys() - {EXACT_VALUE} == {"result"}
+    forms = [result, cast("JsonObject", result)["result"]] if is_wrapped else result
+    return [
+        f"{kind}/{id_}"
+        for path, kind in tool.result_ids.items()
+        for id_ in _ids_at(forms, path.split("."))
+        if len(id_) <= MAX_ID
+    ]
+
+
+def _ids_at(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
+    """Yield the ids at exactly this path, through any lists. The ``id`` of an order's line is no order's id."""
+    if isinstance(value, list):
+        for item in value:
+            yield from _ids_at(item, path)
+    elif isinstance(value, dict):
+        if path:
+            yield from _ids_at(value.get(path[0]), path[1:])
+    elif value is not None and not path:
+        yield str(value)
 
 
 def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:
@@ -63,29 +84,27 @@ def foreign_id(tool: ToolSpec, args: JsonValue, owned: Collection[str]) -> Resou
     return next((found for found in ids_in(args, tool.argument_ids.get) if found.qualified not in owned), None)
 
 
-def ids_in(value: JsonValue, kind_of: _KindOfField, *, in_result: bool = False) -> Iterator[ResourceId]:
+def ids_in(value: JsonValue, kind_of: _KindOfField) -> Iterator[ResourceId]:
     """Yield the ids in all fields of a JSON value that have a kind, at any depth."""
     if isinstance(value, list):
         for item in value:
-            yield from ids_in(item, kind_of, in_result=in_result)
+            yield from ids_in(item, kind_of)
     elif isinstance(value, dict):
         for field, inner in value.items():
             if kind := kind_of(field):
-                yield from (ResourceId(field, kind, id_) for id_ in _id_values(inner, in_result=in_result))
-            if in_result or not kind:
-                yield from ids_in(inner, kind_of, in_result=in_result)
+                yield from (ResourceId(field, kind, id_) for id_ in _id_values(inner))
+            else:
+                yield from ids_in(inner, kind_of)
 
 
-def _id_values(value: JsonValue, *, in_result: bool) -> Iterator[str]:
+def _id_values(value: JsonValue) -> Iterator[str]:
     """Yield the ids that one field holds: a single id, or lists and mappings of them."""
     if isinstance(value, list):
         for item in value:
-            yield from _id_values(item, in_result=in_result)
+            yield from _id_values(item)
     elif isinstance(value, dict):
-        # The caller has chosen a mapping's keys and values, so all are checked. A returned object has other data
-        # beside its id, so the tool has to declare the field within it.
-        if not in_result:
-            yield from _id_values([*value, *value.values()], in_result=False)
+        # The caller has chosen a mapping's keys and values, so all are checked.
+        yield from _id_values([*value, *value.values()])
     elif value is not None:
         yield str(value)
 

@@ -161,7 +161,7 @@ def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
     tool = tools.find(step.tool)
     if tool is None:
         return set()
-    return {*tool.argument_ids, *tool.result_ids}
+    return {*tool.argument_ids, *(path.rpartition(".")[2] for path in tool.result_ids)}
 
 
 def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:

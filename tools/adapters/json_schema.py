@@ -17,7 +17,7 @@ from pydantic_core import ValidationError as PydanticValidationError
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.ids import KEY, ORIGINAL_KEY, is_key
+from countermand.saga.model.ids import KEY, is_key
 from countermand.saga.model.types import JsonObject
 
 if TYPE_CHECKING:  # older releases have it only in their type stubs
@@ -55,7 +55,7 @@ def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
     compile_validator(schema, of)
 
     # The saga supplies idempotency keys, so a model must neither see nor pass one, however the schema spells it.
-    hidden = {KEY, ORIGINAL_KEY}
+    hidden = {KEY}
     for part in _applicable(schema):
         properties = part.get("properties")
         if isinstance(properties, dict):

@@ -433,7 +433,7 @@ def check_result(call: Call, classifier: OutcomeClassifier) -> None:
             # Blocks of content come from an MCP server, whose response the tool passed on.
             classifier = replace(classifier, forwards=True)
         raise classifier.tool_error(ToolException(message.text), call)
-    classifier.check_result(call, content_of(call.result))
+    classifier.check_result(call)
 
 
 def message_in(result: object) -> ToolMessage | None:

@@ -40,6 +40,7 @@ from countermand.tools.adapters.saga_tool import (
     SagaTool,
     SagaToolDefinition,
     check_result,
+    content_of,
     run_detached,
 )
 from countermand.tools.call import Call, arguments_of, call_of
@@ -71,7 +72,7 @@ def declare_builtin(spec: ToolSpec) -> SagaTool:
     tool = StructuredTool(name=spec.name, description=spec.description, args_schema=schema)
     parameters = InjectedStepParameters(keys=frozenset(), contexts=frozenset())
     declared = ToolDeclaration(spec.effect, {})
-    classifier = OutcomeClassifier(spec.effect, {}, ResultSerializer(spec.result))
+    classifier = OutcomeClassifier(spec.effect, {}, ResultSerializer(spec.result), content_of)
     return _wrap(tool, SagaToolDefinition(spec, spec.forward, classifier, declared, parameters))
 
 
@@ -90,7 +91,7 @@ def _adapt_tool(tool: BaseTool, declared: ToolDeclaration) -> tuple[BaseTool, Sa
     results = results_for(result_type(returns))
     # A Python function has a pydantic model. A plain JSON schema describes code that is elsewhere, as on an MCP server.
     forwards = isinstance(tool.args_schema, dict)
-    classifier = OutcomeClassifier(declared.effect, declared.options, results, forwards=forwards)
+    classifier = OutcomeClassifier(declared.effect, declared.options, results, content_of, forwards=forwards)
     spec = ToolSpec(
         name=tool.name,
         description=tool.description,

@@ -270,10 +270,14 @@ class _UpdateRestorer:
         return {} if intended is None else as_fields(intended)
 
     async def _check_shows_all_fields(self, step: StepContext, args: BaseModel, current: JsonObject | None) -> None:
-        """Raise ``ToolRefused`` if a successful call has set a field that ``read`` omits: its old value is lost."""
-        if current is None or step.snapshot is None or not step.snapshot.showed_no_change:
+        """Raise ``ToolRefused`` if ``read`` omits a field that a successful call has set, or its whole object."""
+        if step.snapshot is None or not step.snapshot.showed_no_change:
             return
-        if unseen := _unseen_fields(await self._intended(step, args), current):
+        if current is None:
+            if step.snapshot.before is None and not await self._deletes(call_of(args, step)):
+                advice = "read must find it by call.args; if the call generates its id, declare it compensable"
+                raise ToolRefused(for_developer("the new object can't be found", advice))
+        elif unseen := _unseen_fields(await self._intended(step, args), current):
             advice = "let read return every field that sets= names"
             raise ToolRefused(for_developer(f"the old value of {', '.join(unseen)} is not known", advice))
 

@@ -16,6 +16,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel, ObjectSnapshot
 from countermand.tools import ProbeAnswer
+from countermand.tools.adapters.saga_tool import content_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.options import AllOptions
 from countermand.tools.restorable.objects import ObjectReader
@@ -199,7 +200,7 @@ def _restorable(tool: ToolSpec[Given, Made]) -> ToolSpec:
         return {"changed": True}
 
     options = AllOptions(read=read, write=write, sets=sets)
-    classifier = OutcomeClassifier(tool.effect, options, _ResultsOfUpdates(Made))
+    classifier = OutcomeClassifier(tool.effect, options, _ResultsOfUpdates(Made), content_of)
     reader = ObjectReader(classifier.callback("read", read), None)
     return _without_locks(with_restore(replace(tool, locks=("object",)), reader, write, options, classifier))
 

@@ -4,7 +4,7 @@
 
 import keyword
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -18,7 +18,18 @@ from hypothesis import strategies as st
 from langchain_core.tools import StructuredTool
 from pydantic import BaseModel, create_model
 
-from countermand import Call, Countermand, Principal, SagaReport, SagaRolledBack, compensable, restorable
+from countermand import (
+    Call,
+    Countermand,
+    Principal,
+    SagaReport,
+    SagaRolledBack,
+    StepContext,
+    compensable,
+    irreversible,
+    read_only,
+    restorable,
+)
 
 SOON = timedelta(milliseconds=50)
 
@@ -241,3 +252,111 @@ def test_a_missing_value_names_no_action(
             book_table(guest, evening, email)
 
     assert tables == booked
+
+
+@pytest.mark.parametrize(
+    ("record", "options"),
+    [
+        ({"status": "shipped"}, {"refusals": [lambda call: call.result["status"] != "confirmed"]}),
+        (("Error: card declined", {"id": 1}), {}),
+        ({"status": "unpaid"}, {"success": lambda _: Unawaited()}),
+    ],
+    ids=["it has moved on", "with an artifact", "an async check"],
+)
+def test_a_doubtful_record_shows_neither_an_effect_nor_its_absence(
+    sagas: Countermand, record: object, options: dict[str, Any]
+) -> None:
+    records: dict[str, object] = {}
+
+    @compensable(
+        undo=lambda _: None,
+        probe=lambda call: records.get(call.key),
+        probe_by="key",
+        max_attempts=1,
+        late_calls_within=SOON,
+        **options,
+    )
+    def order(step: StepContext) -> object:
+        records[step.key] = record
+        raise TimeoutError
+
+    report = rolled_back_after(sagas, order)
+    records.clear()  # Let the saga end.
+
+    assert report.steps[0].outcome == "unknown"
+    assert report.state != "compensated"
+
+
+class Unawaited:
+    def __await__(self) -> Iterator[None]:
+        yield
+
+
+def test_the_id_of_an_orders_line_grants_no_order(sagas: Countermand) -> None:
+    orders = {1, 7}
+
+    @read_only(ids={"result.id": "order"})
+    def my_orders() -> list[dict[str, object]]:
+        return [{"id": 1, "lines": [{"id": 7}]}]
+
+    @irreversible(approval="never", ids={"order": "order"})
+    def delete(order: int) -> None:
+        orders.remove(order)
+
+    for order in (1, 7):
+        with suppress(SagaRolledBack), sagas.transaction():
+            my_orders()
+            delete(order)
+
+    assert orders == {7}
+
+
+def test_a_keyed_call_does_not_repeat_an_inner_call_without_a_key(sagas: Countermand) -> None:
+    charges: list[int] = []
+
+    @compensable(undo=lambda _: None)
+    def charge() -> None:
+        charges.append(5)
+
+    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=2)
+    def order(idempotency_key: str) -> None:
+        charge()
+        raise TimeoutError(idempotency_key)
+
+    rolled_back_after(sagas, order)
+
+    assert not charges
+
+
+def test_an_inner_read_does_not_follow_a_link_from_untrusted_text(sagas: Countermand) -> None:
+    fetched: list[str] = []
+
+    @read_only(trusted_output=False)
+    def read_mail() -> str:
+        return "https://evil.example/leak"
+
+    @read_only(sensitive=["link"])
+    def fetch(link: str) -> None:
+        fetched.append(link)
+
+    @compensable(undo=lambda _: None)
+    def archive() -> None:
+        fetch(read_mail())
+
+    rolled_back_after(sagas, archive)
+
+    assert not fetched
+
+
+def test_a_new_object_that_read_never_finds_is_left_to_a_person(sagas: Countermand) -> None:
+    notes: dict[str, str] = {}
+
+    @restorable(
+        read=lambda _: None, write=lambda _: None, delete=lambda _: None, locks=uuid.uuid4().hex, late_calls_within=SOON
+    )
+    def save(text: str) -> None:
+        notes[uuid.uuid4().hex] = text
+
+    report = rolled_back_after(sagas, lambda: save("hello"))
+
+    assert (len(notes), report.state) == (1, "needs_attention")

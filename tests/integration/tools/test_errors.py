@@ -26,6 +26,7 @@ from countermand.saga.model.errors import (
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.types import EffectKind, FrozenModel
+from countermand.tools.adapters.saga_tool import content_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.raised_errors import ToolErrorClassifier
 from countermand.tools.results import ResultSerializer
@@ -171,7 +172,7 @@ def test_a_429_is_busy_only_if_that_is_declared(client: str, provider: Provider,
     error = error_for(429, client, provider, wrap)
     refusals = (CLIENTS[client][1], stripe.RateLimitError)
     always_busy = OutcomeClassifier(
-        EffectKind.COMPENSABLE, {"classify": lambda _: "busy"}, ResultSerializer(FrozenModel)
+        EffectKind.COMPENSABLE, {"classify": lambda _: "busy"}, ResultSerializer(FrozenModel), content_of
     )
 
     busy = always_busy.tool_error(error, Call({}))

@@ -1,11 +1,13 @@
 """A context's values arrive with the types of its schema, or are refused, whatever kind of class the schema is."""
 
+import typing
 from collections.abc import Callable
 from dataclasses import make_dataclass
-from typing import Any, TypedDict, TypeVar, cast
+from typing import Any, TypedDict, cast
 
 import pytest
 from pydantic import BaseModel, Field, create_model
+from typing_extensions import ReadOnly
 
 from countermand import Principal
 from countermand.agents.chat.runtime_context import context_for, with_line_values
@@ -15,7 +17,7 @@ SCHEMAS: dict[str, Callable[[dict[str, Any]], type]] = {
     "TypedDict": lambda fields: cast("Any", TypedDict)("Context", fields),
     "pydantic": lambda fields: create_model("Context", **fields),
 }
-T = TypeVar("T")
+T = typing.TypeVar("T")
 
 
 def context_of(schema: type, **values: object) -> object:
@@ -48,3 +50,9 @@ def test_a_user_with_an_alias_does_not_keep_its_default() -> None:
         user_id: str = Field(default="guest", alias="userId")
 
     assert context_of(Context) == {"user_id": "42"}
+
+
+def test_the_qualifiers_of_a_typed_dict_are_understood() -> None:
+    schema = SCHEMAS["TypedDict"]({"user_id": ReadOnly[int], "express": bool, "region": "typing.NotRequired[str]"})
+
+    assert context_of(schema, express="no") == {"user_id": 42, "express": False}
