@@ -36,6 +36,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     undo_activity_name,
 )
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.serialization import load_recorded
@@ -467,7 +468,9 @@ class FaultInjector(ToolInterceptor):
             async with self._recording_changes(write.undo_changed):
                 output = await run()
         except ApplicationError as error:
-            write.was_refused = error.type in {REFUSED, CONFLICT} and not write.undo_changed
+            # A mistake in the undo's code is final too, but protects nobody. The classifier names it in the text.
+            is_deliberate = error.type in {REFUSED, CONFLICT} and ToolDeclarationError.__name__ not in error.message
+            write.was_refused = is_deliberate and not write.undo_changed
             raise
 
         is_first_success = not write.was_undone
