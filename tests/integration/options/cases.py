@@ -246,8 +246,10 @@ _MONITORING = [
 _COST = [
     not_for_reads("price", "free", "tool:a", leaves("a"), policy=ONE_PURCHASE),
     not_for_reads("price", provider.price, "tool:a, tool:b", calls("a"), policy=ONE_PURCHASE),
-    not_for_reads("purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given=PRICED, policy=ONE_PURCHASE),
-    not_for_reads("paid_by", "prepay", "hold:a, tool:b", calls("a"), given=PRICED | {"purchase": "account"}),
+    not_for_reads(
+        "purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given_effect=PRICED, policy=ONE_PURCHASE
+    ),
+    not_for_reads("paid_by", "prepay", "hold:a, tool:b", calls("a"), given_effect=PRICED | {"purchase": "account"}),
 ]
 
 _KEYWORDS = [
