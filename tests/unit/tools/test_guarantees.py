@@ -64,7 +64,7 @@ async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful
     ("options", "seconds"),
     [
         ({"after": ["charge"]}, (300, 300)),
-        ({"after": ["charge"], "idempotent": True}, (10, 300)),
+        ({"after": ["charge"], "idempotent": True}, (300, 300)),
         ({"timeout": timedelta(seconds=1), "idempotent": True}, (1, 1)),
         ({"timeout": timedelta(seconds=10)}, (10, 10)),
     ],

@@ -103,7 +103,7 @@ def test_the_name_of_a_field_shows_what_it_names(field: str, kind: str | None) -
     assert kind_of(field) == kind
 
 
-def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
+def test_a_result_grants_only_the_ids_at_the_declared_path() -> None:
     tools = load_tools()
     revoke, capture = tools["revoke_transaction"], tools["capture_payment"]
     payments: JsonValue = [
@@ -113,8 +113,10 @@ def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
         {"payment_ids": ["undeclared"]},
     ]
     result: JsonObject = {"items": payments, "status": "paid"}
+    nested = replace(capture, result_ids={"items.payment_id": "payment", "items.parts.payment_id": "part"})
 
-    assert owned_ids(capture, result) == ["payment/a", "payment/b", "payment/d"]
+    assert owned_ids(capture, result) == []
+    assert owned_ids(nested, result) == ["payment/a", "part/b"]
     assert foreign_id(capture, {"payment_id": "c"}, ["payment/a", "cluster/c"]) == ("payment_id", "payment", "c")
     # revoke_transaction checks the order itself.
     assert foreign_id(revoke, {"saga_id": "chat/t1"}, []) is None

@@ -33,7 +33,7 @@ def test_only_the_parameters_of_the_step_leave_the_signature(
 ) -> None:
     debits: list[str] = []
 
-    @compensable(undo=debits.clear)
+    @compensable(undo=lambda _: debits.clear())
     def debit(
         config: RunnableConfig,
         idempotency_key: Annotated[str, InjectedToolArg],
@@ -60,7 +60,7 @@ def test_only_the_parameters_of_the_step_leave_the_signature(
 async def test_an_optional_config_reaches_the_function(sagas: Countermand) -> None:
     debits: list[object] = []
 
-    @compensable(undo=debits.clear)
+    @compensable(undo=lambda _: debits.clear())
     async def debit(amount: int, config: RunnableConfig | None = None) -> None:
         debits.append((amount, (config or {}).get("configurable", {}).get("bank")))
 

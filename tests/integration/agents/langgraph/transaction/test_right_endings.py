@@ -285,7 +285,7 @@ def test_every_report_of_a_continued_run_has_both_its_parts(sagas: Countermand, 
 async def test_a_run_is_not_continued_once_an_operator_has_undone_a_part(
     sagas: Countermand, desk: Desk, post: Mail
 ) -> None:
-    @compensable(undo=desk.cancel, approval="always")
+    @compensable(undo=lambda call: desk.cancel(call.result), approval="always")
     def ship(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
