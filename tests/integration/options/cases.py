@@ -292,7 +292,13 @@ _DECORATORS = [
         "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda _: None}
     ),
     of_effect("compensable.probe", provider.probe, "tool:lost, hold:refused", leaves()),
-    of_effect("compensable.read", provider.read_created, "tool:a, hold:annotate, hold:refused", leaves("a")),
+    of_effect(
+        "compensable.read",
+        provider.read_created,
+        "tool:a, hold:annotate, hold:refused",
+        leaves("a"),
+        given={"locks": "{args.account}"},
+    ),
     of_effect("compensable.probe_by", "key", "tool:a", is_not_probed, given={"compensable.probe": provider.probe}),
     of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),
     of_irreversible(
