@@ -59,7 +59,7 @@ async def _look_up(poll_after: timedelta) -> Pending:
     return Pending(reference="transfer", deadline=WAIT, poll_after=poll_after)
 
 
-@compensable(undo=lambda _: None, probe=lambda call: _look_up(call.args["poll_after"]))
+@compensable(undo=lambda _: None, probe=lambda call: _look_up(call.args["poll_after"]), probe_by="reference")
 async def transfer(poll_after: timedelta) -> Transfer | Pending:
     """Wait for a transfer."""
     return await _look_up(poll_after)

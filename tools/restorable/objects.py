@@ -42,7 +42,7 @@ _VISIBILITY_TIMEOUT = 5.0
 LEAVE_OUT = "if its provider sets it, as with a timestamp, leave it out of what read returns"
 
 UNNAMED_OBJECT = for_developer(
-    "not run, because its object has no name", 'declare locks=, as in "seat:{args.seat}", and supply all its values'
+    "its object has no name", 'declare locks=, as in "seat:{args.seat}", and supply all its values'
 )
 
 NO_SUCH_OBJECT = "its object does not exist"
