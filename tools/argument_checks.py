@@ -133,6 +133,9 @@ def _with_ids(tool: ToolSpec, ids: Mapping[str, str]) -> ToolSpec:
     for name, kind in ids.items():
         field = name.removeprefix(_OF_RESULT)
         in_result = _spellings(tool.result, field)
+        if tool.result.model_fields.keys().isdisjoint(in_result):
+            # A nested field needs its path.
+            in_result = []
         if name.startswith(_OF_RESULT):
             result_ids |= dict.fromkeys(in_result or [field], kind)
             continue
@@ -141,7 +144,7 @@ def _with_ids(tool: ToolSpec, ids: Mapping[str, str]) -> ToolSpec:
         if not in_arguments and not in_result:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: ids names {name!r}, which is neither an argument nor a field of a pydantic "
-                f"model that it returns: correct it, or write '{_OF_RESULT}{name}' for a field of any other result"
+                f"model that it returns: correct it, or write its path, such as '{_OF_RESULT}items.{name}'"
             )
         argument_ids |= dict.fromkeys(in_arguments, kind)
         result_ids = dict.fromkeys(in_result, kind) | result_ids

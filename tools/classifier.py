@@ -4,7 +4,7 @@ One declaration judges all three::
 
     it returns or raises              a call       a probe                     an undo
     a success                         is done      has found the effect        is done
-    a result in ``refusals``          is refused   can't tell                  is left to a person
+    a result in ``refusals``          is refused   ends only a pending call    is left to a person
     an exception in ``refusals``      is refused   can't tell                  is left to a person
     a result that fails ``success``   is unknown   can't tell                  (``success`` describes only the call)
     any other error                   is unknown   is retried                  is retried
@@ -127,7 +127,10 @@ class OutcomeClassifier:
         content = self.content_of(call.result)
         try:
             self.check_result(call)
-        except ReturnedRefusal:
+        except ReturnedRefusal as refusal:
+            if call.reference is not None:
+                # The call was pending, so this record is its response.
+                return ProbeResult(ProbeAnswer.NOT_LANDED, failure=str(refusal))
             # This does not prove "no effect": the record may be an earlier call's, or may have changed since.
             return ProbeResult(ProbeAnswer.UNKNOWN)
         except ClassifiedFault as fault:

@@ -73,7 +73,7 @@ def with_line_values(schema: type | None, filled: dict[str, object] | None, valu
         return TypeAdapter[object](schema).validate_python(fields, by_name=True)
     if values and (missing := _required_keys(schema) - fields.keys()):
         raise TypeError(f"{min(missing)} is required, and has no value")
-    return schema(**fields) if is_dataclass(schema) else fields
+    return schema(**fields) if values or is_dataclass(schema) else fields
 
 
 def _required_keys(schema: type) -> set[str]:

@@ -15,7 +15,7 @@ from langgraph.types import Command, interrupt
 from countermand import Countermand, Principal, SagaRolledBack, compensable
 
 sagas = Countermand()
-cancellable = compensable(undo=lambda call: travel.cancel(call.principal.user, call.result["booking_id"]))
+cancellable = compensable(undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]))
 
 
 @cancellable

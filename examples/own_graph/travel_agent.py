@@ -11,7 +11,7 @@ from langchain_core.messages import HumanMessage
 from countermand import Countermand, Principal, SagaRolledBack, compensable
 
 sagas = Countermand()
-cancellable = compensable(undo=lambda call: travel.cancel(call.principal.user, call.result["booking_id"]))
+cancellable = compensable(undo=lambda call: travel.cancel(str(call.principal.user), call.result["booking_id"]))
 
 
 @dataclass

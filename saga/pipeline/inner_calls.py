@@ -95,11 +95,11 @@ class OuterCall(OuterAttempt):
     _violation: ToolDeclarationError | None = field(default=None, init=False)
     _inner_errors: list[Exception] = field(default_factory=list[Exception], init=False)
 
-    def admit(self, inner: ToolSpec, args: str, *, by_model: bool, may_be_pending: bool) -> None:
+    def admit(self, inner: ToolSpec, args: str, *, by_model: bool, may_be_pending: bool, is_sensitive: bool) -> None:
         """Judge an inner call, whose arguments have the digest ``args``. Raises ``ToolDeclarationError``."""
         if self._violation:
             raise self._violation
-        needs_step = self._rules_of_any_call(inner)
+        needs_step = self._rules_of_any_call(inner) | {"taint": self._is_tainted and is_sensitive}
         is_effect = inner.effect is not EffectKind.READ
         if is_effect:
             needs_step |= self._rules_of_effect(inner) | {"model_call": by_model, "pending": may_be_pending}
@@ -112,7 +112,7 @@ class OuterCall(OuterAttempt):
 
     @property
     def _is_tainted(self) -> bool:
-        return self.rules.is_tainted or self._has_read_untrusted
+        return self.rules.is_tainted or self._has_read_untrusted or self.tool.untrusted_output
 
     def _rules_of_any_call(self, inner: ToolSpec) -> dict[str, bool]:
         policy = self.rules.policy
@@ -123,7 +123,6 @@ class OuterCall(OuterAttempt):
             "approval": approval not in asks_nobody,
             # Limits, ``all_or_none``, and whatever else names a tool.
             "policy": inner.name in policy.model_copy(update={"approvals": {}}).ruled_tools,
-            "taint": self._is_tainted and bool(inner.sensitive),
             "ownership": policy.check_ownership and bool(inner.owns or inner.argument_ids),
         }
 
@@ -134,7 +133,7 @@ class OuterCall(OuterAttempt):
             inner.effect.value: outer.effect not in {inner.effect, EffectKind.IRREVERSIBLE},
             "price": self.rules.policy.limits.bounds_purchases and not inner.free,
             "paid_by": inner.paid_by is not None,
-            "taint": any([self._is_tainted, inner.untrusted_output, outer.untrusted_output]),
+            "taint": self._is_tainted or inner.untrusted_output,
             # The outer call is resent after any fault, and would repeat the inner effect.
             "idempotent": outer.idempotent and not inner.idempotent,
             "locks": bool(inner.locks),

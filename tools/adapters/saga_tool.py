@@ -31,10 +31,11 @@ from countermand.saga.model.errors import NoTransaction, ToolRefused
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import runs_on_worker
-from countermand.saga.model.types import CallOutcome, EffectKind, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, StepContext
 from countermand.saga.pipeline.attempts import in_thread
 from countermand.saga.pipeline.inner_calls import OuterAttempt, OuterCall, outer_attempt
 from countermand.saga.pipeline.pipeline import pipeline_limiting
+from countermand.saga.policy.taint import has_traced_values
 from countermand.tools.adapters.internals import (
     WrappingTool,
     chosen_input,
@@ -367,11 +368,13 @@ class SagaTool(WrappingTool):
         outer = _attempt_around(invocation.config)
         if not isinstance(outer, OuterCall):
             return outer
+        args = cast("JsonObject", as_json(invocation.chosen))
         outer.admit(
             self.declaration,
-            digest(as_json(invocation.chosen)),
+            digest(args),
             by_model=invocation.call_id is not None,
             may_be_pending=self.definition.may_be_pending,
+            is_sensitive=has_traced_values(self.declaration, args),
         )
         # A read runs as anywhere else, so that its transaction learns what it has returned.
         return None if self.declaration.effect is EffectKind.READ else outer

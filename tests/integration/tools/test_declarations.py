@@ -21,6 +21,7 @@ from pydantic import BaseModel, create_model
 from countermand import (
     Call,
     Countermand,
+    Pending,
     Principal,
     SagaReport,
     SagaRolledBack,
@@ -335,7 +336,7 @@ def test_an_inner_read_does_not_follow_a_link_from_untrusted_text(sagas: Counter
     def read_mail() -> str:
         return "https://evil.example/leak"
 
-    @read_only(sensitive=["link"])
+    @read_only
     def fetch(link: str) -> None:
         fetched.append(link)
 
@@ -360,3 +361,18 @@ def test_a_new_object_that_read_never_finds_is_left_to_a_person(sagas: Counterma
     report = rolled_back_after(sagas, lambda: save("hello"))
 
     assert (len(notes), report.state) == (1, "needs_attention")
+
+
+def test_a_refusal_that_a_probe_finds_ends_a_pending_call(sagas: Countermand) -> None:
+    @compensable(
+        undo=lambda _: None,
+        probe=lambda _: "declined",
+        probe_by="reference",
+        refusals=[lambda call: call.result == "declined"],
+    )
+    def transfer() -> str | Pending:
+        return Pending(reference="tr_1", deadline=timedelta(seconds=20), poll_after=SOON)
+
+    report = rolled_back_after(sagas, transfer)
+
+    assert (report.steps[0].outcome, report.state) == ("refused", "compensated")
