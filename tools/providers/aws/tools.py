@@ -87,7 +87,7 @@ async def delete_balancer(call: Call) -> UndoResult | Pending:
     timeout=CREATE_TIMEOUT,
     provider="elb",
     list_effects=load_balancers.list_load_balancers,
-    ids={"instance_ids": "instance", "zone_id": "zone"},
+    ids={"instance_ids": "instance", "result.target.zone_id": "zone"},
 ).on_worker
 @tool(args_schema=BalanceInstances)
 async def balance_instances(call: StepContext, instance_ids: tuple[InstanceId, ...]) -> LoadBalancer:
