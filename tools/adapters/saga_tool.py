@@ -282,7 +282,9 @@ class SagaTool(WrappingTool):
         signature = inspect.Signature([each for name, each in parameters.items() if name not in of_step])
         # A config that is left out is the run's, as when a model calls the tool.
         given: dict[str, Any] = dict.fromkeys(configs) | signature.bind_partial(*args, **kwargs).arguments
-        signature.bind(**given)
+        # An ``args_schema`` may have defaults that the function lacks.
+        optional = [name for name, field in self.declaration.args.model_fields.items() if not field.is_required()]
+        signature.bind(**dict.fromkeys(parameters.keys() & optional) | given)
         config = given.pop(configs[0]) if configs else None
         if dropped := (given.keys() | kwargs.keys()) - accepted - {*configs}:
             raise TypeError(f"{min(dropped)!r} is not in the tool's schema, and would not reach its code")
