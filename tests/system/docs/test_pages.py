@@ -70,7 +70,7 @@ async def test_check_runs_no_tool_unless_somebody_has_agreed(page: Path, reader:
 ONE_BOOKING = """
 from countermand import Countermand, Principal, compensable
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda _: None)
 def book() -> None:
     'Book.'
 
