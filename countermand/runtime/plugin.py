@@ -58,6 +58,7 @@ from countermand.saga.revocation.job import (
 from countermand.saga.revocation.selection import choose_sagas
 from countermand.saga.storage.envelope import Cipher
 from countermand.saga.workflows.application_saga import ApplicationSaga
+from countermand.saga.workflows.retries import find_earlier_saga
 from countermand.tools.builtin.toolset import BUILTIN
 from countermand.tools.registry import module_of
 
@@ -179,6 +180,7 @@ class CountermandPlugin(SimplePlugin):
                 revoke_chosen,
                 steps_of_all_runs,
                 newest_run,
+                find_earlier_saga,
                 find_action,
                 self._locks.request,
                 self._locks.release,

@@ -31,7 +31,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.history.temporal_queries import SAGA_STATE, if_found, quoted
-from countermand.saga.model.ids import RECOVER, RESIDUALS, execution_of, saga_id_of, workflow_ids_of
+from countermand.saga.model.ids import RECOVER, RESIDUALS, SAGA_RUN, execution_of, saga_id_of, workflow_ids_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, ReplacedCall, Residual, RollbackCause, SagaState
 from countermand.saga.model.types import (
     FrozenModel,
@@ -104,7 +104,19 @@ async def predates_saga(client: Client, later: WorkflowExecutionDescription, sag
 
 
 async def _first_event(client: Client, workflow_id: str, run_id: str | None = None) -> HistoryEvent:
-    return await anext(client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1))
+    handle = client.get_workflow_handle(workflow_id, run_id=run_id)
+    first = await anext(handle.fetch_history_events(page_size=1))
+    is_retry = first.workflow_execution_started_event_attributes.attempt > 1
+    if run_id is None and is_retry and (committed := await _committed_attempt(await handle.describe())):
+        return await _first_event(client, workflow_id, committed)
+    return first
+
+
+async def _committed_attempt(run: WorkflowExecutionDescription) -> str | None:
+    """The id of the earlier run whose saga a retry has taken for its own. Readers treat that run as the newest."""
+    # A continue-as-new inherits the memo, so it names the run to which it applies.
+    runs: dict[str, str] = await run.memo_value(SAGA_RUN, {})
+    return runs.get(run.run_id)
 
 
 async def describe_workflow(
@@ -117,6 +129,8 @@ async def describe_workflow(
     """
     handle = client.get_workflow_handle(workflow_id, run_id=run_id)
     run = await if_found(handle.describe())
+    if run is not None and run_id is None and (committed := await _committed_attempt(run)):
+        return await describe_workflow(client, workflow_id, committed)
     if run is None or not _is_closing_after_commit(run):
         return run
     with suppress(TimeoutError, TemporalError):

@@ -5,7 +5,7 @@ these sagas and for those that a client drives: it turns each kind of exception 
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import cast
 
@@ -24,6 +24,7 @@ from countermand.saga.model.workflow_helpers import workflow_logger
 from countermand.saga.policy.calls import AdmittedCall, ApprovalOutcome, CallOrigin
 from countermand.saga.policy.guard import PolicyGuard
 from countermand.saga.policy.limits import SessionPolicyState
+from countermand.saga.workflows.retries import CommittedCalls, calls_of_earlier_attempt
 
 STATUS = "countermand.status"
 """The query that returns a saga's report."""
@@ -37,10 +38,10 @@ class WorkflowSaga:
         principal: On whose behalf it runs.
     """
 
-    def __init__(self, guard: PolicyGuard) -> None:
-        self.id = guard.saga.id
-        self.principal = guard.saga.principal
-        self._guard = guard
+    def __init__(self, calls: PolicyGuard | CommittedCalls, principal: Principal) -> None:
+        self.id = workflow.info().workflow_id
+        self.principal = principal
+        self._calls = calls
 
     async def run(
         self,
@@ -66,16 +67,19 @@ class WorkflowSaga:
             ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
             SagaFailed: The saga can only be rolled back now.
         """
+        if isinstance(self._calls, CommittedCalls):
+            return cast("ResultT", self._calls.result_of(tool.declaration, args))
+        guard = self._calls
 
         async def admit() -> AdmittedCall:
-            call = await self._guard.prepare(tool.declaration, args, CallOrigin(agent))
-            return self._guard.admit(call, approval=ApprovalOutcome.waiver(waive_approval))
+            call = await guard.prepare(tool.declaration, args, CallOrigin(agent))
+            return guard.admit(call, approval=ApprovalOutcome.waiver(waive_approval))
 
-        return cast("ResultT", await self._guard.call(admit))
+        return cast("ResultT", await guard.call(admit))
 
     def report(self) -> SagaReport:
         """The saga's state and steps, as they are now."""
-        return self._guard.report()
+        return self._calls.report()
 
 
 @asynccontextmanager
@@ -89,7 +93,8 @@ async def workflow_saga(
     """Run the body's steps as one saga: committed when the body ends, undone if it raises or the workflow is cancelled.
 
     From then on the workflow serves the query ``countermand.status``, and accepts decisions about approvals. A workflow
-    has one saga, because the workflow's id is the saga's id.
+    has one saga, because the workflow's id is the saga's id. If an earlier attempt of the workflow has committed that
+    saga, no call is made again: ``run`` returns the recorded results.
 
     Args:
         options: How the saga runs.
@@ -103,7 +108,8 @@ async def workflow_saga(
     Raises:
         SagaRolledBack: The saga did not commit; ``report`` has its ledger. Also raised after a cancel, so that the
             workflow can complete normally and return what was undone.
-        ApplicationError: The workflow already had a saga.
+        ApplicationError: The workflow already had a saga, or it is a retry that would add to an earlier attempt's
+            effects.
 
     Example::
 
@@ -115,16 +121,20 @@ async def workflow_saga(
                     await saga.run(book_flight, {"city": city})
                 return saga.report()
     """
+    if committed := await calls_of_earlier_attempt():
+        _serve_status(committed.report)
+        yield WorkflowSaga(committed, principal)
+        return
+
     executor = SagaExecutor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = PolicyGuard(executor, policy or Policy(), served_tools(), SessionPolicyState())
     async with commit_or_roll_back(guard):
         guard.check_policy()
-        yield WorkflowSaga(guard)
+        yield WorkflowSaga(guard, principal)
 
 
-@asynccontextmanager
-async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
-    """Commit the guard's saga when the body ends, or roll it back if it raises. Raises as ``workflow_saga``."""
+def _serve_status(report: Callable[[], SagaReport]) -> None:
+    """Answer the query for the saga's report. Raises ``ApplicationError`` if the workflow has had a saga."""
     # The first saga's handler stays registered after its end.
     has_had_saga = workflow.get_query_handler(STATUS) is not None
     if has_had_saga:
@@ -134,8 +144,14 @@ async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
             type="SecondTransaction",
             non_retryable=True,
         )
+    workflow.set_query_handler(STATUS, report)
+
+
+@asynccontextmanager
+async def commit_or_roll_back(guard: PolicyGuard) -> AsyncGenerator[None]:
+    """Commit the guard's saga when the body ends, or roll it back if it raises. Raises as ``workflow_saga``."""
     saga = guard.saga
-    workflow.set_query_handler(STATUS, guard.report)
+    _serve_status(guard.report)
     guard.approvals.register_handlers()
 
     try:
