@@ -34,6 +34,7 @@ BEHAVIOUR_SETTINGS = frozenset(
     {
         "task_queue",
         "recovery_seconds",
+        "retransmission_seconds",
         "heal_hours",
         "admission_seconds",
         "outage_seconds",
@@ -296,7 +297,13 @@ class Settings(BaseSettings):
         default=None,
         ge=0,
         le=24 * 3600,
-        description="How long a run waits for a fault to pass, or for one holder of a lock: 30, or 600 in a batch.",
+        description="How long a run waits for a fault to pass, or for one holder of a lock: 30, or 900 in a batch.",
+    )
+    retransmission_seconds: float = Field(
+        default=120,
+        ge=0,
+        le=3600,
+        description="How long your network may deliver an abandoned request. Too little can double a keyless call.",
     )
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."
@@ -428,6 +435,11 @@ class Settings(BaseSettings):
     def recovery_timeout(self) -> timedelta | None:
         """``recovery_seconds``, as ``SagaOptions`` takes it."""
         return None if self.recovery_seconds is None else timedelta(seconds=self.recovery_seconds)
+
+    @property
+    def retransmission_time(self) -> timedelta:
+        """``retransmission_seconds``, as ``SagaOptions`` takes it."""
+        return timedelta(seconds=self.retransmission_seconds)
 
     @property
     def environment(self) -> dict[str, str]:

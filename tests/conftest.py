@@ -49,6 +49,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.pop(TEST_FOLDER, None)
     os.environ.setdefault(ALLOW_REQUESTS, "0")
     os.environ.setdefault(MODEL_FOLDER, "/")
+    # All providers are on loopback, which loses no packets.
+    os.environ.setdefault("COUNTERMAND_RETRANSMISSION_SECONDS", "0")
     if config.getoption("--real-temporal"):
         os.environ[REAL_TEMPORAL] = "1"
     settings.load_profile("full" if config.getoption("--full") else "ci")

@@ -96,6 +96,11 @@ class Call(Generic[ResultT]):
         return self.step.undo_reference
 
     @property
+    def is_resend(self) -> bool:
+        """Whether an earlier attempt has failed."""
+        return self._step is not None and self._step.attempt > 1
+
+    @property
     def step(self) -> StepContext:
         """The saga's id, the attempt and more. Raises ``ToolDeclarationError`` in ``price`` and ``owns``."""
         if self._step is None:

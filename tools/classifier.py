@@ -14,7 +14,6 @@ One declaration judges all three::
 
 import inspect
 import sys
-import time
 import traceback
 from collections.abc import Awaitable, Callable, Generator, Iterator, Sized
 from contextlib import contextmanager
@@ -42,6 +41,7 @@ from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, U
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
 from countermand.tools.call import Call
 from countermand.tools.callbacks import call_function
+from countermand.tools.matches import Matches
 from countermand.tools.options import AllOptions, Callback, ErrorClass, Predicate
 from countermand.tools.raised_errors import ToolErrorClassifier
 from countermand.tools.results import ResultSerializer, as_text, failure_in, fault_in, finished, is_sentence
@@ -100,7 +100,9 @@ class OutcomeClassifier:
         )
 
     def probe_result(self, call: Call, returned: object) -> ProbeResult[BaseModel]:
-        """Judge what a probe returns: the call's result, True, a false value for "no effect", or a ``ProbeResult``."""
+        """Judge what a probe returns: a result, ``Matches``, True, a false value, or a ``ProbeResult``."""
+        if isinstance(returned, Matches):
+            return self._new_matches(call, returned)
         if isinstance(returned, Failed):
             return ProbeResult(ProbeAnswer.NOT_LANDED, failure=returned.reason)
         if isinstance(returned, ProbeResult):
@@ -114,6 +116,20 @@ class OutcomeClassifier:
         if is_empty and not failure_in(returned, call.args):
             return ProbeResult(ProbeAnswer.NOT_LANDED)
         return self._found(call.with_result(returned))
+
+    def _new_matches(self, call: Call, matches: Matches) -> ProbeResult[BaseModel]:
+        """Judge the records that are new since the baseline. The list is complete, so a failed one hides nothing."""
+        baseline = call.step.baseline
+        new = matches.besides((baseline and baseline.earlier) or ())
+        effects = {digest: found for digest, found in new.items() if not self.matches_refusal(call.with_result(found))}
+        match list(effects.values()):
+            case []:
+                return ProbeResult(ProbeAnswer.NOT_LANDED)
+            case [only]:
+                probed = self._found(call.with_result(only))
+            case _:
+                probed = ProbeResult[BaseModel](ProbeAnswer.UNKNOWN)
+        return replace(probed, matches={digest: self.results.record(found) for digest, found in effects.items()})
 
     def _explicit_answer(self, call: Call, probed: ProbeResult[Any]) -> ProbeResult[BaseModel]:
         if probed.result is None:
@@ -189,25 +205,17 @@ class OutcomeClassifier:
     # Exceptions.
 
     def tool_error(
-        self,
-        error: BaseException,
-        call: Call,
-        already_handled: BaseException | None = None,
-        saga_id: str = "",
-        *,
-        began: float | None = None,
+        self, error: BaseException, call: Call, already_handled: BaseException | None = None, saga_id: str = ""
     ) -> ToolError:
         """Convert an exception of the tool's code to the ``ToolError`` that its step records.
 
-        ``already_handled`` is the ``sys.exception()``, and ``began`` the ``time.monotonic()``, from before the attempt.
+        ``already_handled`` is the ``sys.exception()`` from before the attempt.
         """
         if isinstance(error, ToolRefused | ToolUnavailable | StillPending):
             return error
         if isinstance(error, ToolDeclarationError):
             return ClassifiedFault(f"ToolDeclarationError: {error}", FaultKind.PERMANENT)
-        rules = self.error_rules(already_handled, saga_id)
-        if began is not None:
-            rules = replace(rules, duration=timedelta(seconds=time.monotonic() - began))
+        rules = replace(self.error_rules(already_handled, saga_id), is_resend=call.is_resend)
         tool_error = self._classified_by_tool(error, call, rules) or rules.judge(error)
         if isinstance(tool_error, PartlyDone) and tool_error.result is not None:
             # The undo of the finished part gets this value, so it is recorded like the result of a whole call.
@@ -219,11 +227,10 @@ class OutcomeClassifier:
         """Convert an exception of the tool's code, which no caller will see, to the ``ToolError`` that it means."""
         # An exception that is being handled around this call would otherwise be taken for a cause of the tool's error.
         already_handled = sys.exception()
-        began = time.monotonic()
         try:
             yield
         except Exception as error:
-            tool_error = self.tool_error(error, call, already_handled, began=began)
+            tool_error = self.tool_error(error, call, already_handled)
             if tool_error is error:
                 raise
             if isinstance(tool_error, ToolUnavailable) and not got_no_response(error, already_handled):

@@ -8,13 +8,14 @@ declaration says so, and the default assumes the least::
     undo_by="key"           it also runs for a call without a response, and again in case that call lands late
     undo_by="fenced_key"    likewise, but once: the provider rejects a call that arrives after its undo
 
-    probe_by="values"       the probe would find an equal, earlier call too, so it is also asked before the call
+    probe_by="values"       the probe finds equal calls too, so they take turns, and it is also asked before each
     probe_by="reference"    it finds the very call, if that has returned ``Pending``
     probe_by="key"          it finds the very call
 """
 
 import inspect
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -49,7 +50,7 @@ _VALUES = (
     "approval",
     "idempotent",
     "independent_undo",
-    "late_calls_within",
+    "lands_within",
     "list_effects",
     "max_attempts",
     "money",
@@ -59,11 +60,19 @@ _VALUES = (
     "paid_by",
     "provider",
     "purchase",
+    "resumes",
     "summary",
+    "visible_within",
 )
 _LISTS = ("after", "formerly", "locks")
 
-_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
+_NOTHING = ProbeResult[BaseModel](ProbeAnswer.NOT_LANDED)
+
+_MAY_BE_ANOTHER_CALL = (
+    "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
+)
+
+_NEEDS = {"probe_by": "probe", "resumes": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
 """The options that would do nothing without another one."""
 
 
@@ -185,17 +194,21 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: str, classifier: O
     run = classifier.callback("probe", function)
 
     async def probe(step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
-        if step.has_equal_effect:
-            raise ToolRefused(
-                "its probe can't tell the call from an equal effect that existed before: check it at the provider"
-            )
         if probe_by == "reference" and step.reference is None:
             # The response with the reference was lost, and finding nothing under None proves nothing.
             return ProbeResult(ProbeAnswer.UNKNOWN)
         call = call_of(args, step)
-        return classifier.probe_result(call, await run(call))
+        returned = await run(call)
+        if step.baseline is None or step.baseline.earlier is not None:
+            return classifier.probe_result(call, returned)
 
-    return replace(tool, probe=probe, probes_by_arguments=probe_by == "values")
+        # Without a baseline, only an empty answer says anything about this call.
+        with suppress(StillPending):
+            if classifier.probe_result(call, returned) == _NOTHING:
+                return _NOTHING
+        raise ToolRefused(_MAY_BE_ANOTHER_CALL)
+
+    return replace(tool, probe=probe, probes_by_values=probe_by == "values")
 
 
 def _with_price(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:

@@ -106,8 +106,8 @@ class EffectOptions(ToolOptions, total=False):
         refusals: The exception classes, and the functions of ``call.result``, that mean "no effect".
         classify: Judges ``call.error`` before all other rules: ``refused``, ``busy``, ``unavailable`` or None.
         idempotent: Whether a resent call has no second effect; by default, whether the tool takes ``idempotency_key``.
-        late_calls_within: How long an unanswered request may take to land and to show in the probe, including two
-            minutes for TCP's retransmissions. By default five minutes, or ``timeout`` if that is longer.
+        lands_within: How long the provider may take to apply a request that has reached it; by default three minutes.
+        visible_within: How long a lookup or an undo may then miss the effect; by default 10 seconds.
         interrupts_first: Whether the tool has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one, and still replace it.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
@@ -124,7 +124,8 @@ class EffectOptions(ToolOptions, total=False):
     refusals: Sequence[type[Exception] | Predicate] | None
     classify: Annotated[Callable[[Call], ErrorClass | None], _TAKES_CALL, _IS_SYNC] | None
     idempotent: bool
-    late_calls_within: _Duration | None
+    lands_within: _Duration
+    visible_within: _Duration
     interrupts_first: bool
     alternatives: Sequence[_Name] | None
     locks: _Name | Sequence[_Name]
@@ -145,10 +146,12 @@ class ProbeOptions(EffectOptions, total=False):
             effect.
         probe_by: How it finds the call: by ``values``, the default, which equal calls share; by ``key``; or by
             ``reference``.
+        resumes: Whether a resent call adds only what is missing. Otherwise a partial effect is undone first.
     """
 
     probe: Callback | None
     probe_by: Literal["values", "key", "reference"]
+    resumes: bool
 
 
 class CompensableOptions(ProbeOptions, total=False):

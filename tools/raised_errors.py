@@ -35,7 +35,6 @@ Throughout, ``raised`` is the exception that the tool has raised, and ``error`` 
 
 import sys
 from dataclasses import dataclass
-from datetime import timedelta
 from http import HTTPStatus
 from json import JSONDecodeError
 
@@ -96,7 +95,7 @@ class ToolErrorClassifier:
         already_handled: The exception that the caller was handling when the attempt began. Python makes it the
             context of whatever the tool raises, although it has caused nothing.
         saga_id: For the log, the saga of a call whose code runs outside an activity.
-        duration: How long the attempt took.
+        is_resend: Whether an earlier attempt has failed.
     """
 
     refusals: tuple[type[Exception], ...] | None
@@ -106,7 +105,7 @@ class ToolErrorClassifier:
     forwards: bool = False
     already_handled: BaseException | None = None
     saga_id: str = ""
-    duration: timedelta = timedelta.max
+    is_resend: bool = False
 
     def judge(self, raised: BaseException) -> ToolError:
         """Return the ``ToolError`` that says what an exception means for its step.
@@ -167,12 +166,16 @@ class ToolErrorClassifier:
         return self.is_read and is_tool_exception(raised) and not got_no_response(raised, self.already_handled)
 
     def _retry_after_rejection(self, raised: BaseException, error: BaseException) -> ToolError | None:
-        """The error that has a call resent after HTTP 429 or a network error; None if the other rules decide."""
+        """The error that has a call resent after HTTP 429 or 409, or a network error; otherwise None."""
         if _is_rate_limit(error):
             # Even if the type is declared: a key or a probe makes another attempt safe, and that may succeed.
             can_resend = self.idempotent or self.has_probe or self.is_read
             return self._unknown(raised, error) if can_resend else None
 
+        if self.idempotent and self.is_resend and status_of(error) == HTTPStatus.CONFLICT:
+            # "A request with this key is still in progress", in the IETF's draft on Idempotency-Key, and at Stripe.
+            message = f"{type(error).__name__}: {raised}"
+            return ToolUnavailable(message, retry_after=retry_after_of(raised, self.already_handled))
         if is_network_failure(error) and self._is_declared(error):
             return PresumedRefusal(str(raised) or "its provider can't be reached", busy=True)
         return None
@@ -226,7 +229,7 @@ class ToolErrorClassifier:
         # pydantic's own text quotes the values that it has rejected.
         text = as_one_line(raised) if isinstance(raised, ValidationError) else str(raised)
         message = _with_advice(f"{type(error).__name__}: {text}", self.advice(raised), self.saga_id)
-        kind = classify(raised, self.already_handled, duration=self.duration)
+        kind = classify(raised, self.already_handled)
         if kind is FaultKind.UNRECOGNIZED and self._quotes_fault(error):
             kind = FaultKind.UNANSWERED
         return ClassifiedFault(message, kind, retry_after=retry_after_of(raised, self.already_handled))

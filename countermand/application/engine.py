@@ -123,7 +123,9 @@ class ApplicationEngine(TransactionEngine):
         self.owners = WeakSet[object]()
         self.admission.patience = timedelta(seconds=settings.admission_seconds)
         self.outage_timeout = timedelta(seconds=settings.outage_seconds)
-        self.options = SagaOptions(recovery_timeout=settings.recovery_timeout)
+        self.options = SagaOptions(
+            recovery_timeout=settings.recovery_timeout, retransmission_time=settings.retransmission_time
+        )
         self.limited_providers = frozenset(rates_in(settings.provider_rates))
         self.is_development = settings.embedded
         self.drain_seconds = settings.drain_seconds if worker_options.is_worker else 0.0

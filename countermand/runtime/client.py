@@ -226,6 +226,7 @@ def options_of(settings: Settings) -> SagaOptions:
     approver = load_approver(settings)
     return SagaOptions(
         recovery_timeout=settings.recovery_timeout,
+        retransmission_time=settings.retransmission_time,
         heal_for=timedelta(hours=settings.heal_hours),
         approver=base64.b64encode(approver.public).decode() if approver else "",
     )

@@ -174,7 +174,7 @@ class ObservedWrite:
 
     @property
     def _is_found_by_value(self) -> bool:
-        return self.tool.is_restorable or (self.tool.probes_by_arguments and not self.tool.undoes_by_key)
+        return self.tool.is_restorable or (self.tool.probes_by_values and not self.tool.undoes_by_key)
 
     @property
     def undo_call(self) -> StepContext:

@@ -83,8 +83,8 @@ class ObservedRun:
         return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
 
     async def _final_report(self, saga: SagaReport | str) -> SagaReport:
-        # A provider may hide a change for its tool's ``lag_window``, and the rollback may wait that long to check.
-        extra_seconds = max(write.tool.lag_window.total_seconds() for write in self.injector.writes)
+        # A provider may hide a change for its tool's ``visible_within``, and the rollback may wait that long to check.
+        extra_seconds = max(write.tool.visible_within.total_seconds() for write in self.injector.writes)
         # An injected late request lands before the first recheck, so the rest of a watch can show nothing new.
         return await final_report(self.client, saga, extra_seconds, checked=True)
 

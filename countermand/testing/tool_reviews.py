@@ -17,7 +17,6 @@ from enum import StrEnum
 from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
-from countermand.saga.model.default_timeouts import PROBE_LAG
 from countermand.saga.model.errors import ToolError, ToolRefused
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool_spec import ToolSpec
@@ -149,15 +148,14 @@ class ToolReviewer:
     def review(self, recovery_timeout: timedelta) -> ToolReview:
         """Describe the tool, for runs that wait this long for a fault to pass."""
         tool = self.first.tool
-        lag = tool.late_calls_within
-        rejected = _outcome_without_effect(tool, PROBE_LAG if lag is None else lag, recovery_timeout)
+        rejected = _outcome_without_effect(tool, tool.visible_within, recovery_timeout)
         can_find_call = tool.repeatable or tool.probe is not None
         lost_response = FaultOutcome.COMPLETES if can_find_call else _outcome_of_giving_up(tool)
         return ToolReview(
             tool=tool.name,
             rejected_request=rejected,
             lost_response=FaultOutcome.NEEDS_PERSON if self.needs_sets else lost_response,
-            lost_request=_outcome_without_effect(tool, tool.late_window, recovery_timeout),
+            lost_request=_outcome_without_effect(tool, tool.late_window(self.first.call), recovery_timeout),
             additions=(*self._lines_for_results(), *self._lines_for_faults()),
         )
 
@@ -213,7 +211,7 @@ class ToolReviewer:
 
 def _outcome_without_effect(tool: ToolSpec, wait: timedelta, recovery_timeout: timedelta) -> FaultOutcome:
     """The outcome of an attempt without an effect, which a probe proves after this wait (``ForwardRecovery``)."""
-    if tool.repeatable or (tool.may_resend_after_probe and wait < recovery_timeout):
+    if tool.repeatable or (tool.probe is not None and wait < recovery_timeout):
         return FaultOutcome.COMPLETES
     return _outcome_of_giving_up(tool)
 

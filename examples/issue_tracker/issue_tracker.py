@@ -62,7 +62,8 @@ updates_issue = restorable(
     write=lambda call: send("PATCH", issue_path(call), **call.value),
     sets=lambda call: {name: value for name, value in call.args.items() if name in EDITABLE and value is not None},
     locks=ISSUE_LOCK,
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 
 
@@ -89,7 +90,8 @@ def read_labels(call: Call) -> Json | None:
     write=lambda call: send("PUT", f"{issue_path(call)}/labels", **call.value),
     sets=lambda call: {"labels": sorted(call.args["labels"])},
     locks=ISSUE_LOCK,
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 def set_labels(repo: str, number: int, labels: list[str]) -> None:
     """Replace the labels of an issue."""
@@ -113,7 +115,8 @@ def read_access(call: Call) -> Json | None:
     delete=lambda call: send("DELETE", access_path(call)),
     sets=lambda call: {"permission": call.args["permission"]},
     locks="access:{args.repo}:{args.user}",
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
     """Let a user read or write a repository."""
@@ -151,7 +154,14 @@ def delete_issue(call: Call[Json]) -> None:
     send("DELETE", f"{call.args['repo']}/issues/{call.result['number']}")
 
 
-@compensable(undo=delete_issue, probe=find_issue, probe_by="key", read=read_new_issue, late_calls_within=ON_LOOPBACK)
+@compensable(
+    undo=delete_issue,
+    probe=find_issue,
+    probe_by="key",
+    read=read_new_issue,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
+)
 def open_issue(repo: str, title: str, step: StepContext) -> Json:
     """Open an issue."""
     return {"number": send("POST", f"{repo}/issues", title=title, body=mark(step.key))["number"]}
@@ -170,7 +180,14 @@ def delete_comment(call: Call[Json]) -> None:
     send("DELETE", f"{call.args['repo']}/issues/comments/{call.result['id']}")
 
 
-@compensable(undo=delete_comment, probe=find_comment, probe_by="key", read=read_comment, late_calls_within=ON_LOOPBACK)
+@compensable(
+    undo=delete_comment,
+    probe=find_comment,
+    probe_by="key",
+    read=read_comment,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
+)
 def comment(repo: str, number: int, body: str, step: StepContext) -> Json:
     """Comment on an issue."""
     return {"id": send("POST", f"{repo}/issues/{number}/comments", body=f"{body}\n\n{mark(step.key)}")["id"]}

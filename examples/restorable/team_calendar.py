@@ -87,7 +87,8 @@ updates_event = restorable(
     sets=given_fields,
     locks=EVENT_LOCK,
     version="etag",
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 
 
@@ -123,7 +124,8 @@ def set_status(calendar: str, uid: str, status: str) -> None:
     delete=delete,
     sets=given_fields,
     version="etag",
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None:
     """Create an event."""
@@ -140,7 +142,8 @@ def create_event(calendar: str, uid: str, summary: str, start: datetime) -> None
     locks=EVENT_LOCK,
     sets=lambda _: None,  # the event no longer exists
     version="etag",
-    late_calls_within=ON_LOOPBACK,
+    lands_within=ON_LOOPBACK,
+    visible_within=ON_LOOPBACK,
 )
 def delete_event(calendar: str, uid: str) -> None:
     """Delete an event."""

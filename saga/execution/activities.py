@@ -82,7 +82,7 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
     UndoConflict,
 )
-from countermand.saga.model.exception_formatting import as_one_line, for_developer
+from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
@@ -177,7 +177,7 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
 
 
 async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipeline) -> StepOutput:
-    """Make a call, with the probes and the read that share its activity."""
+    """Make a call, with the probe and the read that share its activity."""
     tool = outer.tool
     call = outer.call
     if not step.has_rate_slot:
@@ -191,8 +191,6 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
 
     async with _tool_errors(), heartbeats():
         args = load(tool.args, step.args)
-        if unsent := await _probe_before_call(tool, call, args, pipeline, is_repeat=step.repeated):
-            return unsent
         try:
             output = await _attempt_call(outer, args, pipeline, is_repeat=step.repeated)
         except ReturnedRefusal as refusal:
@@ -208,32 +206,6 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
     return StepOutput(result=output.result, snapshot=snapshot)
 
 
-async def _probe_before_call(
-    tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool
-) -> StepOutput | None:
-    """Ask a probe that gets no key whether it already finds an effect. Returns an output if the call is not sent.
-
-    Say a customer has paid 50 before, and another payment of 50 fails. The probe would take the first payment for the
-    second, and a rollback would refund it. So the saga records the equal effect, and the step skips the probe.
-    """
-    if not tool.probes_by_arguments or call.has_equal_effect or is_repeat:
-        return None
-    try:
-        is_found = await _probe_finds(tool, call, args, pipeline)
-    except Exception as error:  # noqa: BLE001 - a probe that is broken can claim no effect either
-        if not classify(error).is_transient:
-            return None
-        message = for_developer("not run, because its provider can't be reached", f"its probe: {as_one_line(error)}")
-        failure = CallFailure(
-            message=masked_for_log(message), outcome=CallOutcome.REFUSED, busy=True, retry_after=retry_after_of(error)
-        )
-        return StepOutput(result=None, failure=failure)
-    if not is_found:
-        return None
-    failure = CallFailure(message="not run", outcome=CallOutcome.REFUSED)
-    return StepOutput(result=None, failure=failure, has_equal_effect=True)
-
-
 async def _confirm_refusal(
     refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline
 ) -> None:
@@ -241,17 +213,12 @@ async def _confirm_refusal(
     if tool.probe is None or tool.effect is EffectKind.READ:
         return
     try:
-        is_found = await _probe_finds(tool, call, args, pipeline)
+        async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
+            is_found = await finds_effect(tool, call, args)
     except Exception as error:
         raise ToolUnavailable(f"its probe can't confirm its refusal: {as_one_line(error)}") from error
     if is_found:
         raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
-
-
-async def _probe_finds(tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline) -> bool:
-    """Probe within a call's activity, and with its rate slot."""
-    async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
-        return bool(await finds_effect(tool, call, args))
 
 
 async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool) -> StepOutput:
@@ -431,6 +398,8 @@ async def _undo_step(
             # already deleted: a recheck could delete a new object with the same id.
             undone = await undo()
             return UndoOutput(effective=undone.effective, evidence="verified")
+        if answered and step.check is not None and await finds_effect(tool, call, args) is False:
+            return UndoOutput(effective=False, evidence="verified")
         output = await verified_undo(tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck)
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
@@ -488,6 +457,13 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         if may_still_land and probed.answer in {ProbeAnswer.NOT_LANDED, ProbeAnswer.INCOMPLETE}:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN, too_early=True, attempt_runs=attempt_runs)
 
+        is_baseline = tool.probes_by_values and call.baseline is None
+        if is_baseline:
+            # These records are of other calls, perhaps of other users, so they stay out of this saga's history.
+            return ProbeOutput(
+                answer=ProbeAnswer.UNKNOWN if probed.failure else probed.answer, matches=tuple(probed.matches)
+            )
+
         result = None
         # An object's value does not show who set it, so it replaces a call's result only after a lost response.
         if probed.result is not None and (step.recovering or not tool.is_restorable):
@@ -498,9 +474,24 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         if step.recovering and tool.tracking is not None and result is not None:
             snapshot = await _read_after(tool, tool.tracking, call, stored.args, result, pipeline=pipeline)
         failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
-        return ProbeOutput(answer=probed.answer, result=result, snapshot=snapshot, failure=failure)
+        return ProbeOutput(
+            answer=probed.answer,
+            result=result,
+            snapshot=snapshot,
+            failure=failure,
+            matches=tuple(probed.matches),
+            duplicates=_duplicates_in(probed, tool) if call.resends else (),
+        )
 
     return probe
+
+
+def _duplicates_in(probed: ProbeResult[BaseModel], tool: ToolSpec) -> tuple[JsonObject, ...]:
+    match list(probed.matches.values()):
+        case [first, second, *_]:
+            return result_payload(tool, first), result_payload(tool, second)
+        case _:
+            return ()
 
 
 async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
@@ -528,10 +519,8 @@ def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 result = None if step.result is None else recorded_result(tool, step.result)
                 return await tool.preview(call, args, result)
 
-            answer = ProbeAnswer.UNKNOWN
-            if tool.probe is not None and not call.has_equal_effect:
-                answer = (await tool.probe(call, args)).answer
-            return UndoPreview(has_looked=answer is not ProbeAnswer.UNKNOWN, is_gone=answer is ProbeAnswer.NOT_LANDED)
+            is_found = await finds_effect(tool, call, args)
+            return UndoPreview(has_looked=is_found is not None, is_gone=is_found is False)
 
     return preview
 

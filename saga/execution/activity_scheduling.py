@@ -204,6 +204,21 @@ async def call_probe(step: SagaStep, *, recovering: bool = False) -> ProbeOutput
     step.forward.start_probe()
     # Polling and forward recovery need no retries, since their next probe follows anyway.
     attempts = 1 if step.polling or step.forward.recovery else PROBE_ATTEMPTS
+    try:
+        output = await look_up(step, attempts=attempts, recovering=recovering)
+    except ActivityError as error:
+        is_final = isinstance(error.cause, ApplicationError) and error.cause.non_retryable
+        step.forward.record_probe_failure(is_transient=not is_final)
+        return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
+
+    step.forward.record_probe(output)
+    if output.answer is not ProbeAnswer.LANDED and output.pending is not None:
+        step.wait_for(output.pending)
+    return output
+
+
+async def look_up(step: SagaStep, *, attempts: int = PROBE_ATTEMPTS, recovering: bool = False) -> ProbeOutput:
+    """Run a step's probe, and leave the step as it is. Raises ``ActivityError``."""
     # A probe counts its own attempts.
     call = step.call.model_copy(update={"attempt": 1})
     given = StepInput(
@@ -219,17 +234,7 @@ async def call_probe(step: SagaStep, *, recovering: bool = False) -> ProbeOutput
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(attempts),
     )
-    try:
-        output: ProbeOutput = await _preferring_caller(step, probe)
-    except ActivityError as error:
-        is_final = isinstance(error.cause, ApplicationError) and error.cause.non_retryable
-        step.forward.record_probe_failure(is_transient=not is_final)
-        return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
-
-    step.forward.record_probe(output)
-    if output.answer is not ProbeAnswer.LANDED and output.pending is not None:
-        step.wait_for(output.pending)
-    return output
+    return await _preferring_caller(step, probe)
 
 
 async def call_read(step: SagaStep, recovery_timeout: timedelta) -> ObjectSnapshot:
@@ -289,7 +294,7 @@ async def call_price(
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-async def despite_outage(look_up: Callable[[], Awaitable[T]], recovery_timeout: timedelta) -> T:
+async def despite_outage(read: Callable[[], Awaitable[T]], recovery_timeout: timedelta) -> T:
     """Repeat an activity that only reads while its faults are transient, until the recovery deadline.
 
     Raises:
@@ -299,7 +304,7 @@ async def despite_outage(look_up: Callable[[], Awaitable[T]], recovery_timeout: 
     retries = PROBE_ATTEMPTS
     while True:
         try:
-            return await look_up()
+            return await read()
         except ActivityError as error:
             deadline = deadline or workflow.now() + recovery_timeout
             time_left = deadline - workflow.now()
@@ -331,7 +336,9 @@ def inner_verdicts_of(error: ActivityError) -> list[InnerVerdict]:
 def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | None, is_reported: bool) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     given = slim([step.recorded()], INLINE_BYTES)[0]
-    can_find_effect_without_result = step.tool.undoes_by_key or step.tool.probe is not None
+    # A probe by values may find a later, equal call by now. It replaces the result only to look for a late request.
+    can_trust_probe = not step.tool.probes_by_values or step.forward.has_unanswered_attempt
+    can_find_effect_without_result = step.tool.undoes_by_key or (step.tool.probe is not None and can_trust_probe)
     if step.undo.recheck is not None and can_find_effect_without_result:
         # A late attempt may have created another resource than the result names.
         given = _without_result(given)

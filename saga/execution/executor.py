@@ -195,6 +195,7 @@ class SagaExecutor:
             agent=agent,
             rule=rule,
             locks=locks,
+            retransmission_time=self.options.retransmission_time,
         )
         step = SagaStep(tool=tool, call=call, args=args, once_per=OncePerState(action))
         self.steps.append(step)
@@ -402,6 +403,8 @@ class SagaExecutor:
         # A residual keeps its locks, because its undo has yet to run.
         is_lasting = self.state in LASTING
         self._ledger.locks.release(step for step in self.steps if is_lasting or not step.is_residual)
+        for step in self.steps:
+            self._ledger.locks.release_probe_lock(step)
         # A step that never ran, such as one whose approval was refused, has no entry for its outcome yet.
         for step in self.steps:
             self.journal.record_outcome(step)

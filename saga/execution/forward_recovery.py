@@ -1,21 +1,17 @@
 """Forward recovery: resolves a failed attempt at a call, so that its saga continues instead of rolling back.
 
-One table decides for all tools. The ``read`` of a ``restorable`` tool is its probe::
+``recovery_rules.py`` decides, and this module gathers its evidence. The ``read`` of a ``restorable`` tool is its probe.
 
-    evidence                                                    action
-    the probe finds the effect                                  the step is done, with what the probe has found
-    the attempt certainly had no effect                         resend
-    the provider takes keys, or the call only reads             resend
-    the request was rejected, and the probe finds nothing       resend once the probe can't be lagging any more
-    the request may still land, and the probe finds nothing     resend once ``late_calls_within`` has passed
-    nothing can tell                                            give up: the step is in doubt
+Without a key, an empty probe counts only after a sum of delays. Say a tool has a ``timeout`` of 30 seconds, and
+declares ``lands_within`` of 20 seconds and ``visible_within`` of 5::
 
-Say a tool has a probe and no key, and declares ``late_calls_within`` of 5 seconds::
+    0 s      its worker goes silent, but may still reach the provider
+    30 s     the attempt has ended at the latest; an attempt that ends with an error skips this part
+    150 s    the network has stopped retransmitting its request
+    170 s    the provider has applied it, if it has arrived
+    175 s    the probe would show it, and finds nothing: the call is resent
 
-    0.0 s    attempt 1 times out
-    0.2 s    the probe finds nothing, which proves nothing yet; likewise at 0.6, 1.4 and 3.0 s
-    5.0 s    the probe still finds nothing, so the request was lost
-    5.0 s    attempt 2 succeeds
+After a rejection no request is on its way, so only the last part applies. The tool may have written before it.
 
 Recovery ends at its deadline, which counts from the call's first fault. The step then fails, and its saga rolls back.
 A saga that is past its pivot can't roll back, so its recovery continues in the background.
@@ -26,7 +22,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from enum import Enum, auto
 
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
@@ -39,8 +34,10 @@ from countermand.saga.execution.activity_scheduling import (
     was_not_taken,
 )
 from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.recovery_rules import Evidence, ProbeFinding, RecoveryAction, decide
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
+from countermand.saga.execution.undo import await_undo, undo_step
 from countermand.saga.model.activity_inputs import (
     NOT_CALLED,
     REFUSED,
@@ -50,15 +47,15 @@ from countermand.saga.model.activity_inputs import (
     StepOutput,
 )
 from countermand.saga.model.default_timeouts import (
-    LATE_WINDOW,
+    EFFECT_TIMEOUT,
+    KEY_LIFETIME,
     MIN_ATTEMPTS,
-    PROBE_LAG,
     SHORT_WAIT,
     backoff,
     timeout_past_pivot,
 )
 from countermand.saga.model.errors import FaultKind
-from countermand.saga.model.reports import CauseKind, PendingStep, RollbackCause
+from countermand.saga.model.reports import CauseKind, CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
 from countermand.saga.model.workflow_helpers import missed_heartbeat, wait_until, workflow_logger
 
@@ -83,6 +80,7 @@ class _AttemptFault:
         retry_after: The pause that the provider has asked for, if any.
         output: The activity's output, if it returned one.
         not_called: Whether the tool's code has not reached its provider, and is run again when its run is resumed.
+        is_lost: Whether its worker went silent, so that the tool's code may still run.
     """
 
     kind: FaultKind
@@ -92,17 +90,20 @@ class _AttemptFault:
     retry_after: timedelta | None = None
     output: StepOutput | None = None
     not_called: bool = False
+    is_lost: bool = False
 
 
-_MADE_BEFORE_RESET = _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, "it was sent before its workflow was reset")
+_MADE_BEFORE_RESET = _AttemptFault(
+    FaultKind.UNANSWERED, CauseKind.UNKNOWN, "it was sent before its workflow was reset", is_lost=True
+)
 
 
-class _RecoveryAction(Enum):
-    """What a round of the recovery has decided."""
-
-    RESEND = auto()
-    WAIT = auto()
-    STOP = auto()
+_FINDINGS = {
+    ProbeAnswer.LANDED: ProbeFinding.EFFECT,
+    ProbeAnswer.INCOMPLETE: ProbeFinding.PART,
+    ProbeAnswer.NOT_LANDED: ProbeFinding.NOTHING,
+    ProbeAnswer.UNKNOWN: ProbeFinding.CANNOT_TELL,
+}
 
 
 class ForwardRecovery:
@@ -117,16 +118,17 @@ class ForwardRecovery:
 
         self._attempts = 0
         self._unrecognized_errors = 0
+        self._may_be_in_progress = False
         self._missed_heartbeats = 0
         self._pauses = 0
         # When the deadline began to count, and the client's request for which it counts.
         self._began: datetime | None = None
         self._request = step.call.request
-        # When an empty probe starts to allow a resend without a key, and when it starts to prove there is no effect.
-        self._resend_from = workflow.now()
-        self._may_land_until = workflow.now()
+        # Until when an empty probe proves nothing.
+        self._hidden_until = workflow.now()
+        self._key_expires = workflow.now() + KEY_LIFETIME
         # A blocking attempt that never returns must not hold the saga's earlier effects forever.
-        self._blocked_until = workflow.now() + step.tool.timeout + LATE_WINDOW
+        self._blocked_until = workflow.now() + step.tool.timeout + EFFECT_TIMEOUT
         # The latest probe since the latest attempt.
         self._probed: ProbeOutput | None = None
 
@@ -189,7 +191,7 @@ class ForwardRecovery:
                 self._ledger.fail(RollbackCause(kind=CauseKind.INVALID, step_no=self._step.no, message=message))
 
     async def _send(self) -> StepOutput:
-        """Send the call. Send it again if its activity only reserved a rate slot, or found an equal effect."""
+        """Send the call. Send it again if its activity only reserved a rate slot."""
         can_retry = self._tool.repeatable and self._has_attempts_left
         expects_takeover = can_retry and self._missed_heartbeats < _QUICK_TAKEOVERS
         has_slot = False
@@ -197,10 +199,6 @@ class ForwardRecovery:
             output = await call_forward(
                 self._step, can_retry=can_retry, expects_takeover=expects_takeover, has_rate_slot=has_slot
             )
-            if output.has_equal_effect and not self._is_interrupted:
-                self._step.record_equal_effect()
-                has_slot = True
-                continue
             delay = output.failure.rate_slot_in if output.failure else None
             if delay is None:
                 return output
@@ -223,7 +221,7 @@ class ForwardRecovery:
             kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
             return _AttemptFault(kind, CauseKind.CANCELLED, "cancelled while it ran")
         if not isinstance(reason, ApplicationError):
-            return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error))
+            return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error), is_lost=True)
 
         if reason.type == REFUSED:
             return self._refusal(reason, has_next_caller=was_adopted or step.client.orphaned)
@@ -250,18 +248,22 @@ class ForwardRecovery:
         """Start the deadline at the first fault, and work out for how long this one may hide an effect."""
         now = workflow.now()
         self._began = self._began or now
-        if not fault.kind.is_transient:
+        self._may_be_in_progress |= self._tool.idempotent and fault.kind is FaultKind.UNANSWERED
+        # While a provider works on a key, it may answer that key with any error. Only a declared refusal is an answer.
+        awaits_answer = self._may_be_in_progress and fault.kind is FaultKind.UNRECOGNIZED and not fault.had_no_effect
+        if not fault.kind.is_transient and not awaits_answer:
             self._unrecognized_errors += 1
         if fault.had_no_effect or self._tool.effect is EffectKind.READ:
             return
 
         self._step.forward.record_unanswered_attempt()
-        self._may_land_until = now + self._tool.late_window
-        resend_from = self._may_land_until
-        if fault.kind is FaultKind.REJECTED and self._tool.late_calls_within is None:
-            # No request is on its way. But the tool may have written before it, or a proxy may have forwarded it.
-            resend_from = now + PROBE_LAG
-        self._resend_from = max(self._resend_from, resend_from)
+        if fault.kind is FaultKind.REJECTED:
+            hidden_for = self._tool.visible_within
+        else:
+            self._step.forward.record_request_in_transit(is_lost=fault.is_lost)
+            still_running = self._tool.timeout if fault.is_lost else timedelta()
+            hidden_for = still_running + self._tool.late_window(self._step.call)
+        self._hidden_until = max(self._hidden_until, now + hidden_for)
 
     # Between two attempts.
 
@@ -272,11 +274,22 @@ class ForwardRecovery:
         retry_after = fault.retry_after
         while await self._pause(retry_after):
             retry_after = None
-            action = await self._decide()
-            if action is _RecoveryAction.RESEND:
-                return await self._has_caller()
-            if action is _RecoveryAction.STOP:
+            evidence = await self._gather_evidence()
+            if self._is_interrupted:
                 break
+            if evidence.proves_absence:
+                self._step.forward.rule_out_late_request()
+            match decide(evidence):
+                case RecoveryAction.RESEND:
+                    return await self._prepare_resend(evidence)
+                case RecoveryAction.UNDO_PART:
+                    # The next probe has to confirm that nothing is left.
+                    if not await self._undo_part():
+                        break
+                case RecoveryAction.ADOPT | RecoveryAction.GIVE_UP:
+                    break
+                case RecoveryAction.WAIT:
+                    continue
         return False
 
     def _may_recover_from(self, fault: _AttemptFault) -> bool:
@@ -294,41 +307,53 @@ class ForwardRecovery:
             return self._tool.repeatable and is_error_of_tool and not fault.not_called
         return self._tool.repeatable or self._tool.probe is not None or not self._step.forward.has_unanswered_attempt
 
-    async def _decide(self) -> _RecoveryAction:
-        """Apply the table at the top of this module."""
+    async def _gather_evidence(self) -> Evidence:
+        """Probe the call, if it may have had an effect."""
+        may_have_effect = self._step.forward.has_unanswered_attempt
+        may_be_hidden = workflow.now() < self._hidden_until
+        finding = ProbeFinding.CANNOT_TELL
+        if may_have_effect and self._tool.probe is not None:
+            self._probed = await call_probe(self._step, recovering=True)
+            finding = self._finding_of(self._probed)
+            may_be_hidden |= self._probed.too_early
+        return Evidence(
+            finding=finding,
+            may_have_effect=may_have_effect,
+            may_be_hidden=may_be_hidden,
+            has_key=self._tool.repeatable,
+            is_key_old=workflow.now() > self._key_expires,
+            resumes=self._tool.resumes,
+            has_undo=self._tool.undo is not None,
+            has_attempts_left=self._has_attempts_left,
+        )
+
+    def _finding_of(self, probed: ProbeOutput) -> ProbeFinding:
+        if self._step.forward.probe_unavailable:
+            return ProbeFinding.UNAVAILABLE
+        if probed.pending is not None:
+            return ProbeFinding.EFFECT
+        if probed.too_early:
+            return ProbeFinding.NOTHING
+        return ProbeFinding.CANNOT_TELL if probed.failure else _FINDINGS[probed.answer]
+
+    async def _prepare_resend(self, evidence: Evidence) -> bool:
+        """Return whether a process can resend the call, and count a resend that only the probe has made safe."""
+        if not await self._has_caller():
+            return False
+        if evidence.may_have_effect and not evidence.has_key:
+            self._step.count_resend()
+        return True
+
+    async def _undo_part(self) -> bool:
+        """Undo the part of the effect that the probe finds, and return whether the recovery can continue."""
         step = self._step
-        if not step.forward.has_unanswered_attempt or self._tool.probe is None:
-            return _RecoveryAction.RESEND
-
-        asked_at = workflow.now()
-        probed = await self._probe()
-        if probed.answer is ProbeAnswer.LANDED or probed.pending is not None or self._is_interrupted:
-            return _RecoveryAction.STOP
-        if self._tool.repeatable and self._has_attempts_left:
-            # A key can expire, and some providers reject a repeated one, so wait until the probe is available.
-            return _RecoveryAction.WAIT if step.forward.probe_unavailable else _RecoveryAction.RESEND
-        return self._decide_without_key(probed, asked_at)
-
-    def _decide_without_key(self, probed: ProbeOutput, asked_at: datetime) -> _RecoveryAction:
-        """Decide on a call that its probe has not found, and that can't simply be resent with its key."""
-        step = self._step
-        if step.forward.probe_unavailable and not self._has_attempts_left:
-            return _RecoveryAction.STOP
-        if step.forward.probe_unavailable or probed.too_early:
-            return _RecoveryAction.WAIT
-        if probed.answer is ProbeAnswer.UNKNOWN or probed.failure:
-            return _RecoveryAction.STOP
-
-        is_window_over = asked_at >= self._may_land_until
-        if is_window_over and probed.answer is ProbeAnswer.NOT_LANDED:
-            step.forward.rule_out_late_request()
-        if self._tool.may_resend_after_probe and self._has_attempts_left:
-            return _RecoveryAction.RESEND if asked_at >= self._resend_from else _RecoveryAction.WAIT
-        return _RecoveryAction.STOP if is_window_over else _RecoveryAction.WAIT
-
-    async def _probe(self) -> ProbeOutput:
-        self._probed = await call_probe(self._step, recovering=True)
-        return self._probed
+        step.forward.record_partial_effect()
+        try:
+            await undo_step(self._ledger, step)
+            await await_undo(self._ledger, step)
+            return step.undo.status is not CompensationStatus.FAILED
+        finally:
+            step.forget_undo()
 
     async def _pause(self, retry_after: timedelta | None) -> bool:
         """Wait for the next round, and return whether there is one."""
@@ -363,7 +388,7 @@ class ForwardRecovery:
             return max(retry_after, min(pause, time_left))
 
         # Wake up at each time at which the decision can change.
-        moments = (self._resend_from, self._may_land_until, self._callers_deadline)
+        moments = (self._hidden_until, self._callers_deadline)
         return min(pause, time_left, *(moment - now for moment in moments if moment > now))
 
     async def _sleep(self, duration: timedelta, *, wakes_on_adoption: bool) -> None:
@@ -448,7 +473,11 @@ class ForwardRecovery:
         """When the recovery ends."""
         if not self._continues_in_background:
             return self._callers_deadline
-        return (self._began or workflow.now()) + timeout_past_pivot(self._timeout) + self._tool.late_window
+        return (
+            (self._began or workflow.now())
+            + timeout_past_pivot(self._timeout)
+            + self._tool.late_window(self._step.call)
+        )
 
     @property
     def _continues_in_background(self) -> bool:
@@ -498,7 +527,9 @@ class ForwardRecovery:
         else:
             step.fail(CallOutcome.UNKNOWN, fault.cause, fault.message)
         if self._probed is not None:
-            record_probe(step, self._probed, unanswered_since=self._may_land_until - self._tool.late_window)
+            if self._probed.answer is ProbeAnswer.INCOMPLETE:
+                step.forward.record_partial_effect()
+            record_probe(step, self._probed, unanswered_since=self._hidden_until - step.window)
         # The caller can't continue without a result, so a call that has landed without one has to be undone.
         if step.forward.outcome is CallOutcome.DONE and step.forward.result is None:
             step.fail(CallOutcome.UNKNOWN, CauseKind.LIMIT, NO_RESULT)

@@ -62,6 +62,9 @@ async def reset_conflict(ledger: SagaLedger, *, before: int | None = None) -> Ro
             return _conflict(next_step, "undone before the workflow was reset")
         if any(earlier.may_be_in_effect and same_call(earlier, next_step) for earlier in recorded):
             next_step.forward.record_unanswered_attempt()
+            if baseline := next_step.call.baseline:
+                # This run's baseline may have the call's own effect.
+                next_step.record_baseline(baseline.model_copy(update={"earlier": None}))
 
     for step in relied_on:
         counts_as_done = step.may_be_in_effect and step.forward.outcome is CallOutcome.DONE

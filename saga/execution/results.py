@@ -17,6 +17,7 @@ from countermand.saga.model.ids import saga_id_of
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.serialization import (
+    EXACT_VALUE,
     UNRECORDED,
     check_result,
     load,
@@ -150,3 +151,9 @@ def log_for_saga(warning: str, saga_id: str = "") -> None:
         # The first cut may have split a secret, which the mask then doesn't recognize. This cut removes it.
         text = f"{text[:_LOGGED_CHARACTERS]} ... (cut: it had {len(warning):,} characters)"
     logging.getLogger("countermand").warning("%s%s", prefix, text)
+
+
+def is_other_result(found: JsonObject, returned: JsonObject) -> bool:
+    """Whether a probe's record contradicts a call's result. A probe may leave out the fields that it does not know."""
+    known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
+    return any(returned.get(name, found[name]) != found[name] for name in known)

@@ -92,7 +92,7 @@ async def _find_outcomes(ledger: SagaLedger) -> None:
 
 async def _probe_while_it_may_lag(step: SagaStep) -> ProbeOutput:
     """Probe an irreversible call for a few seconds, since no undo could remove an effect that shows a moment later."""
-    until = workflow.now() + min(step.tool.lag_window, SHORT_WAIT)
+    until = workflow.now() + min(step.tool.visible_within, SHORT_WAIT)
     probed = await call_probe(step)
     while probed.answer is not ProbeAnswer.LANDED and step.call.reference is None and workflow.now() < until:
         await workflow.sleep(min(timedelta(seconds=1), until - workflow.now()))

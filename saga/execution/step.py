@@ -48,7 +48,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.serialization import load
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, PayloadRef, StepContext
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, PayloadRef, ProbeBaseline, StepContext
 
 _FIRST_RECHECK_AFTER = timedelta(seconds=5)
 """Each recheck doubles the time of the watch: a five-minute watch has seven, and one of a day has sixteen."""
@@ -102,6 +102,7 @@ class SagaStep:
                 result=recorded.result,
                 snapshot=recorded.snapshot,
                 has_unanswered_attempt=recorded.stray_attempt,
+                has_lost_attempt=recorded.lost_attempt,
                 partly_done=recorded.partly_done,
             ),
             undo=UndoState(
@@ -139,6 +140,7 @@ class SagaStep:
             failed_undo=self.undo.reverted_at,
             left_out=self.payload_ref,
             stray_attempt=self.forward.has_unanswered_attempt,
+            lost_attempt=self.forward.has_lost_attempt,
             partly_done=self.forward.partly_done,
             pending=self.polling.pending if self.polling else None,
         )
@@ -163,6 +165,9 @@ class SagaStep:
         response to the old key. After an undo that had its effect, another key could refund twice.
         """
         suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
+        if self.forward.outcome is None:
+            # This undo removes a partial effect before a resend, whose own effect may need an undo too.
+            suffix += f":part:{self.call.attempt}"
         if self.undo.reverted_at:
             suffix += f":{self.undo.reverted_at.isoformat()}"
         return undo_key_of(self.call.step_key, suffix)
@@ -202,20 +207,23 @@ class SagaStep:
         if self.tool.repeatable or self.tool.undoes_by_key or self.call.attempt > 1:
             # The call may have been sent several times, so one effect that was found rules out no other.
             return True
-        if self.forward.outcome is not CallOutcome.UNKNOWN:
+        if self.forward.outcome in {CallOutcome.DONE, CallOutcome.REFUSED}:
             # The call had only one attempt, and its outcome has been found out since.
             return False
         if self.undo.recheck is not None:
             # A recheck may have undone one late request, and another may follow: an HTTP client that gets no response
             # may resend its request.
             return True
-        # The call had one attempt. If an undo has found its effect, no other can arrive.
-        return not self.was_undone
+        # The call had one attempt. If an undo has found all of its effect, no more can arrive.
+        return not self.was_undone or self.forward.partly_done
 
     @property
     def window(self) -> timedelta:
         """For how long finding no effect proves nothing: a request may be on its way, or its effect not visible yet."""
-        return self.tool.late_window if self.may_land_late else self.tool.lag_window
+        if not self.may_land_late:
+            return self.tool.visible_within
+        still_running = self.tool.timeout if self.forward.has_lost_attempt else timedelta()
+        return still_running + self.tool.late_window(self.call)
 
     @property
     def awaits_recheck(self) -> bool:
@@ -250,15 +258,6 @@ class SagaStep:
         has_rechecks_left = self.awaits_recheck or self.is_being_rechecked
         # While ``polling`` is set, the provider is still working on an undo, so an effect may remain.
         return self.may_land_late and self.polling is None and has_rechecks_left
-
-    @property
-    def can_recheck_inline(self) -> bool:
-        """Whether a saga that continues may wait for the step's rechecks.
-
-        The default watch for a late request takes minutes, which is too long for a caller. A tool that declares
-        ``late_calls_within`` has chosen that time itself.
-        """
-        return not self.may_land_late or self.tool.late_calls_within is not None
 
     @property
     def is_retried(self) -> bool:
@@ -354,9 +353,18 @@ class SagaStep:
         """Number the next attempt at the call, from 1."""
         self.call = self.call.model_copy(update={"attempt": attempt})
 
-    def record_equal_effect(self) -> None:
-        """Record that an equal effect existed before the call. The next activity's input makes this durable."""
-        self.call = self.call.model_copy(update={"has_equal_effect": True})
+    def count_resend(self) -> None:
+        """Record that the next attempt is a resend without a key."""
+        self.call = self.call.model_copy(update={"resends": self.call.resends + 1})
+
+    def record_baseline(self, baseline: ProbeBaseline) -> None:
+        """Record what tells the call's effect from equal ones. The next activity's input makes this durable."""
+        self.call = self.call.model_copy(update={"baseline": baseline})
+
+    def forget_undo(self) -> None:
+        """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
+        self.undo = UndoState()
+        self.stop_polling()
 
     def isolate_failure(self) -> None:
         """Have the executor undo only this step if it fails, and not the whole saga."""
@@ -443,6 +451,7 @@ class SagaStep:
             verified=self.verified,
             vouched_by=self.undo.vouched_by,
             repeated=self.was_done_before,
+            resends=self.call.resends,
         )
 
     def residual(self, waits_for: "SagaStep | None" = None) -> Residual:

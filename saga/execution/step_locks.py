@@ -15,7 +15,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
 
@@ -80,6 +80,8 @@ class StepLocks:
     def __init__(self) -> None:
         self._held: set[SagaStep] = set()
         self._released: set[SagaStep] = set()
+        # The probe lock that each step holds or waits for; None once it is released.
+        self._probe_locks: dict[SagaStep, str | None] = {}
         # The requests that are being waited for, by their ids, and how many requests there have been in all.
         self._open: dict[str, _PendingLockRequest] = {}
         self._requests_made = 0
@@ -151,6 +153,44 @@ class StepLocks:
         for shard, names_by_step in _by_shard(locking).items():
             self._send_release(shard, names_by_step.keys())
 
+    def wants_probe_lock(self, name: str) -> bool:
+        """Whether a step of this workflow holds a probe lock, or waits for it."""
+        return name in self._probe_locks.values()
+
+    async def acquire_probe_lock(self, step: SagaStep, name: str, within: timedelta) -> datetime | None:
+        """Take the lock at which equal calls take turns (``attribution.py``). Raises ``ToolBusy`` after ``within``.
+
+        Its owner is the step, not the saga. A step waits for no other lock afterwards, so it can't deadlock.
+
+        Returns:
+            Until when a lookup may miss the effect of an earlier holder, if it may.
+        """
+        self._probe_locks[step] = name
+        workflow.set_signal_handler(LOCK_RESPONSE, self._receive)
+        owner = _probe_lock_owner(step)
+        request = _request_for(step.call, {owner: (name,)}, left=within, patience=within)
+        try:
+            response = await self._wait(
+                shard_of(name), request.model_copy(update={"owner": owner}), step_no=step.no, within=within
+            )
+        finally:
+            self._open.pop(request.id, None)
+        _check_granted(response, step.call, within)
+        return response.hidden_until
+
+    def release_probe_lock(self, step: SagaStep, *, is_visible: bool = False) -> None:
+        """Release a step's probe lock, if it has one. ``is_visible`` says that its probe shows its effect already."""
+        # A recovery releases the lock that a terminated saga has taken.
+        baseline = step.call.baseline if step.forward.outcome is CallOutcome.UNKNOWN else None
+        name = self._probe_locks.get(step, baseline and baseline.lock)
+        if name is None:
+            return
+        self._probe_locks[step] = None
+        is_settled = is_visible or step.leaves_no_effect
+        hidden_until = {} if is_settled else {name: workflow.now() + step.window}
+        release = LockRelease(keys=(_probe_lock_owner(step),), at=workflow.now(), hidden_until=hidden_until)
+        self._releasing.append(asyncio.create_task(_release(shard_of(name), release)))
+
     async def flush(self) -> None:
         """Wait until all releases are delivered."""
         while self._releasing:
@@ -214,6 +254,10 @@ class StepLocks:
         pending = self._open.get(response.request)
         if pending is not None and not pending.is_decided:
             pending.response = response
+
+
+def _probe_lock_owner(step: SagaStep) -> str:
+    return f"{step.call.step_id}/probe"
 
 
 def _by_shard(steps: Iterable[SagaStep]) -> dict[str, _NamesByStep]:

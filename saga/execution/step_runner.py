@@ -3,10 +3,11 @@
 A call can end without saying whether it had its effect, and the runner must never guess. It takes a step through
 these stages, any of which may refuse the step::
 
-    wait      for parallel steps if the call is irreversible, then for its locks
+    wait      for parallel steps if the call is irreversible, then for its locks and its probe's baseline
     check     that no cancel and no reset forbid the call, and that it is not too large
     call      until the step is done, refused or unknown; ``forward_recovery.py`` retries and probes
     poll      only if the provider says that the call is pending
+    confirm   only if it has a baseline, or was resent without a key (``attribution.py``)
 
 An unknown step fails the saga, unless its tool is allowed to fail and the step can be undone at once.
 
@@ -21,6 +22,7 @@ from datetime import timedelta
 from temporalio import workflow
 
 from countermand.saga.execution.activity_scheduling import call_probe, call_read
+from countermand.saga.execution.attribution import confirm_effect, take_baseline
 from countermand.saga.execution.forward_recovery import NO_RESULT, ForwardRecovery
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
@@ -54,13 +56,14 @@ class StepRunner:
         self._ledger.journal.record_outcome(step)
         if step.leaves_no_effect:
             self._ledger.locks.release([step])
+            self._ledger.locks.release_probe_lock(step)
 
     async def _wait_for_turn(self, step: SagaStep) -> bool:
         """Wait for a step's locks and, if it is irreversible, for parallel steps. Return whether it may continue."""
         if step.irreversible and not await self._siblings_done(step):
             step.refuse(PARALLEL_FAILED)
             return False
-        if not step.call.locks:
+        if not step.call.locks and not step.tool.probes_by_values:
             return True
         return await self._lock(step)
 
@@ -96,13 +99,15 @@ class StepRunner:
                 )
                 if step.once_per.action:
                     await claim_or_repeat(step, self._ledger.steps)
+                if step.tool.probes_by_values and step.forward.outcome is None and too_large(step) is None:
+                    await take_baseline(self._ledger, step)
             except ToolRefused as refusal:
                 step.refuse(str(refusal))
             except asyncio.CancelledError:
                 step.cancel_before_call()
             else:
                 # The saga may have failed while the step waited.
-                if step.scheduling.stopped_by_rollback or self._ledger.failure is not None:
+                if step.scheduling.is_stopped or self._ledger.failure is not None:
                     step.cancel_before_call()
         return step.forward.outcome is None
 
@@ -170,6 +175,10 @@ class StepRunner:
             # A pending call may take days, and must not hold up the saga's other calls.
             self._in_flight.release(step)
             await await_outcome(step)
+
+        if step.forward.outcome is CallOutcome.DONE and step.forward.result is not None:
+            is_visible = await confirm_effect(step, step.forward.result)
+            self._ledger.locks.release_probe_lock(step, is_visible=is_visible)
 
         # The rollback that has stopped a step also undoes it.
         if step.forward.failure and not step.scheduling.stopped_by_rollback:

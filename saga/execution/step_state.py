@@ -170,7 +170,9 @@ class ForwardCallState:
         snapshot: What the saga read of the object that the call changes.
         completed_by: Who reported the outcome, for the audit log.
         has_unanswered_attempt: An attempt got no response, so it may still take effect, whatever later ones return.
-        partly_done: The tool reported that the call had only a part of its effect.
+        has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
+        had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
+        partly_done: The tool or its probe reported that the call had only a part of its effect.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         probe_unavailable: The latest probe failed, but a later one may succeed.
         recovery: What reports show while forward recovery waits for a fault to pass.
@@ -184,6 +186,8 @@ class ForwardCallState:
     snapshot: ObjectSnapshot | None = None
     completed_by: str = "executor"
     has_unanswered_attempt: bool = False
+    has_lost_attempt: bool = False
+    had_request_in_transit: bool = False
     partly_done: bool = False
     not_called: bool = False
     probe_unavailable: bool = False
@@ -204,9 +208,20 @@ class ForwardCallState:
         """Record that a request may still reach the provider."""
         self.has_unanswered_attempt = True
 
+    def record_request_in_transit(self, *, is_lost: bool) -> None:
+        """Record that an unanswered attempt was not rejected, and whether its worker went silent."""
+        self.had_request_in_transit = True
+        self.has_lost_attempt |= is_lost
+
+    def record_partial_effect(self) -> None:
+        """Record that a probe has found only a part of the effect, whose rest may still land."""
+        self.partly_done = True
+
     def rule_out_late_request(self) -> None:
         """Record that no unanswered request can arrive any more."""
         self.has_unanswered_attempt = False
+        self.has_lost_attempt = False
+        self.partly_done = False
 
     def record_response(self, output: StepOutput, failure: RollbackCause | None) -> None:
         """Record an attempt's response. ``failure`` describes ``output.failure``, if there is one."""

@@ -27,6 +27,7 @@ from countermand.saga.execution.ledger import SagaLedger, count_undo
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
 from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.exception_formatting import as_time
 from countermand.saga.model.pending import StepCompletion
@@ -166,6 +167,8 @@ def _record_response(step: SagaStep, undone: UndoOutput) -> None:
         step.undo.stop_retries()
         return
 
+    if undone.was_partial:
+        step.forward.record_partial_effect()
     step.undo.succeed(effective=undone.effective, evidence=undone.evidence)
     step.stop_polling()
 
@@ -267,7 +270,8 @@ async def recheck_undo(ledger: SagaLedger, step: SagaStep, *, in_background: boo
 
 async def recheck_inline(ledger: SagaLedger, step: SagaStep) -> None:
     """Run all rechecks of a step in a saga that continues. If that would take too long, the step stays unchecked."""
-    while step.awaits_recheck and step.can_recheck_inline:
+    caller_waits = max(ledger.options.recovery_time, SHORT_WAIT, step.tool.visible_within)
+    while step.awaits_recheck and step.window <= caller_waits:
         await recheck_undo(ledger, step)
 
 
@@ -298,8 +302,10 @@ def _record_probe(ledger: SagaLedger, step: SagaStep, probed: ProbeOutput) -> No
         step.undo.reset()
         ledger.locks.release([step])
     elif probed.answer is ProbeAnswer.LANDED:
-        # The saga can't commit any more, because its caller was told that it failed.
-        step.forward.revise_outcome(CallOutcome.DONE)
+        # The saga can't commit any more, because its caller was told that it failed. What a probe by values finds may
+        # be a later, equal call, so its step stays in doubt.
+        if not step.tool.probes_by_values:
+            step.forward.revise_outcome(CallOutcome.DONE)
         step.undo.give_up()
     else:
         has_time_left = step.undo.retries is not None and not step.undo.retries.is_over

@@ -24,7 +24,9 @@ from pathlib import Path
 from pydantic import BaseModel
 from temporalio import activity
 
+from countermand.saga.execution.results import UnserializableResult, result_payload
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput
+from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
 from countermand.saga.model.pending import StillPending
@@ -115,7 +117,7 @@ async def verified_undo(
     # A first undo that has had its effect is not repeated at once: the provider may only be slow to show the change.
     grace_seconds = 0.0
     if undone.effective and call.attempt == 1:
-        grace_seconds = min(tool.lag_window.total_seconds(), probing_seconds)
+        grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
     is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
     if is_visible:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
@@ -129,7 +131,7 @@ async def verified_undo(
 
 
 def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
-    return UndoOutput(effective=undone.effective, detail=undone.detail, evidence=evidence)
+    return UndoOutput(**{**dict(undone), "evidence": evidence})
 
 
 async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
@@ -144,17 +146,20 @@ async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, 
     """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
     left = within
     pause = _FIRST_PAUSE
-    found = await finds_effect(tool, call, args)
+    found = await finds_effect(tool, call, args, only_own=True)
     while found and left > 0:
         await asyncio.sleep(min(pause, left))
         left -= pause
         pause *= 2
-        found = await finds_effect(tool, call, args)
+        found = await finds_effect(tool, call, args, only_own=True)
     return found
 
 
-async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool | None:
-    """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
+async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> bool | None:
+    """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage.
+
+    Equal calls may have followed a successful one. With ``only_own``, their effects don't pass for this call's.
+    """
     if tool.probe is None:
         return None
     try:
@@ -164,9 +169,23 @@ async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bo
         return True
     except ToolRefused:
         return None
-    if probed.answer is ProbeAnswer.UNKNOWN:
+    own = call.baseline.own if only_own and call.baseline else ""
+    if own and (found := _digests_in(probed, tool)):
+        return own in found or None
+    if probed.answer is ProbeAnswer.UNKNOWN and len(probed.matches) <= 1:
         return None
     return probed.answer is not ProbeAnswer.NOT_LANDED
+
+
+def _digests_in(probed: ProbeResult[BaseModel], tool: ToolSpec) -> set[str]:
+    """The digests of the ids and the records of the whole effects that a probe has found."""
+    records = list(probed.matches.values())
+    if probed.answer is ProbeAnswer.LANDED and probed.result is not None:
+        records.append(probed.result)
+    digests = set(probed.matches)
+    with suppress(UnserializableResult):
+        digests.update(short_digest(result_payload(tool, record)) for record in records)
+    return digests
 
 
 def _as_forward_call(undo: StepContext) -> StepContext:
@@ -243,7 +262,8 @@ async def _undo_by_probe(
         if was_pending_until_now:
             return await _undo_finished(tool, undo, call, args, probed.result)
         _check_is_own_effect(tool, call)
-        return await undo(call, args, probed.result)
+        undone = await undo(call, args, probed.result)
+        return UndoOutput(**dict(undone), was_partial=probed.answer is ProbeAnswer.INCOMPLETE)
 
     if was_pending_until_now and not probed.failure:
         # Some probes find a pending call only once it has finished, so "not landed" does not mean that it has ended.
@@ -261,7 +281,7 @@ def _check_is_own_effect(tool: ToolSpec, call: StepContext) -> None:
     Say a booking times out, and its run is rolled back. The user reads that, and books again. A probe that looks for
     the booking's arguments can't tell the new booking from a late request.
     """
-    is_proven = not (call.may_be_redone and tool.probes_by_arguments) or tool.undoes_by_key
+    is_proven = not (call.may_be_redone and tool.probes_by_values) or tool.undoes_by_key
     conflict = Conflict.of([])
     if not is_proven and call.overwrite != conflict.fingerprint:
         raise UndoConflict("its probe finds an equal effect, which somebody may have made since the rollback", conflict)
@@ -303,10 +323,11 @@ async def _undo_finished(
 
 async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
     """Whether the tool has a probe, and that says that the call is pending."""
-    if tool.probe is None or call.has_equal_effect:
+    if tool.probe is None:
         return False
     try:
-        await tool.probe(_as_forward_call(call), args)
+        with suppress(ToolRefused):
+            await tool.probe(_as_forward_call(call), args)
     except StillPending:
         return True
     return False
@@ -320,6 +341,8 @@ async def _definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) ->
             "check it at the provider"
         )
     probed = await tool.probe(_as_forward_call(call), args)
+    if len(probed.matches) > 1:
+        raise ToolRefused(f"its probe finds {len(probed.matches)} new equal effects: check them at the provider")
     if probed.answer is ProbeAnswer.UNKNOWN:
         raise ToolUnavailable("the probe can't tell whether the call had its effect")
     return probed

@@ -74,6 +74,9 @@ class RecordedStep(FrozenModel):
     snapshot: OptionalSnapshot = None
     conflict: Conflict | None = Field(default=None, exclude_if=lambda conflict: conflict is None)
     stray_attempt: bool = Field(default=True, description="False only if no attempt can take effect late.")
+    lost_attempt: bool = Field(
+        default=False, exclude_if=lambda lost: not lost, description="No worker has reported the end of some attempt."
+    )
     partly_done: bool = Field(default=False, exclude_if=lambda partly: not partly)
     known_part: JsonObject | None = Field(
         default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
@@ -144,6 +147,7 @@ class _ScheduledCall(NamedTuple):
     step_no: int
     task: Scheduled
     given: StepInput
+    follows_lost_attempt: bool
 
 
 class _RunReader:
@@ -182,9 +186,11 @@ class _RunReader:
             self._read_undo(event.event_id, await decode(self._converter, task.input, UndoInput), when)
         else:
             no = int(step_id["no"])
-            call = _ScheduledCall(no, task, await decode(self._converter, task.input, StepInput))
+            given = await decode(self._converter, task.input, StepInput)
+            earlier = self.steps.get(no)
+            call = _ScheduledCall(no, task, given, follows_lost_attempt=earlier is not None and earlier.lost_attempt)
             self._calls[event.event_id] = call
-            self.steps[no] = _start_forward(call, self.steps.get(no), when)
+            self.steps[no] = _start_forward(call, earlier, when)
 
     def _is_probe(self, task: Scheduled) -> bool:
         return any(task.activity_type.name == f"{step.tool}{_PROBE}" for step in self.steps.values())
@@ -266,6 +272,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     return _change(
         forward,
         stray_attempt=known.stray_attempt or other.stray_attempt,
+        lost_attempt=known.lost_attempt or other.lost_attempt,
         partly_done=known.partly_done or other.partly_done,
         started=min(start_times, default=None),
         compensation=undo.compensation,
@@ -318,6 +325,7 @@ def _start_forward(call: _ScheduledCall, earlier: RecordedStep | None, when: dat
         args=call.given.args,
         snapshot=call.given.snapshot,
         outcome=CallOutcome.UNKNOWN,
+        lost_attempt=True,
         started=earlier.started if earlier else when,
     )
 
@@ -374,10 +382,11 @@ async def _close_forward(
     step = await _close_attempt(step, event, converter, when)
     # An activity with ``if_lost`` that no process takes leaves open whether the one before it has arrived.
     is_unconfirmed = call.given.if_lost and _was_not_taken(event)
+    is_lost = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT and not _was_not_taken(event)
     if not call.given.repeated and not is_unconfirmed:
-        return step
+        return _change(step, lost_attempt=is_lost)
     outcome = CallOutcome.UNKNOWN if step.outcome is CallOutcome.REFUSED else step.outcome
-    return _change(step, outcome=outcome, stray_attempt=True)
+    return _change(step, outcome=outcome, stray_attempt=True, lost_attempt=is_lost or call.follows_lost_attempt)
 
 
 async def _close_attempt(
@@ -501,6 +510,7 @@ async def _close_undo(
     undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     if undone.pending is not None:
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
+    step = _change(step, partly_done=step.partly_done or undone.was_partial)
     # A recheck that finds nothing must not hide that an earlier undo has removed an effect.
     was_undone_before = step.check is not None and step.check.was_undone
     compensation = CompensationStatus.DONE if undone.effective or was_undone_before else CompensationStatus.NOOP

@@ -132,7 +132,7 @@ class LocksWorkflow:
         response = self._advance(table, asking=request.id).get(request.id)
         if response is None:
             # The request was not waiting, so it is a repeat of one that holds its locks.
-            response = LockResponse(request=request.id, state="granted", table=table.id)
+            response = table.grant_of(request)
         # The table's version of the request has its extended deadline.
         stored = table.waiting.get(request.id) or table.holds[request.id]
         return _with_time_left(response, stored)

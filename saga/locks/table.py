@@ -13,7 +13,7 @@ from collections import defaultdict
 from datetime import datetime, timedelta
 from typing import Literal, NamedTuple
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from countermand.saga.model.lock_names import WaitForEdge
 from countermand.saga.model.types import FrozenModel
@@ -59,11 +59,13 @@ class LockRelease(FrozenModel):
     """Releases lock requests, named by id or step key. ``table`` is the table that granted them, if known.
 
     Requests made after ``at``, such as a revocation's, are unaffected. So a release may arrive late, or twice.
+    ``hidden_until`` says, by the name of a probe lock, until when a lookup may miss the holder's effect.
     """
 
     keys: tuple[str, ...]
     at: datetime
     table: str = ""
+    hidden_until: dict[str, datetime] = Field(default_factory=dict[str, datetime])
 
 
 class LockResponse(FrozenModel):
@@ -71,6 +73,7 @@ class LockResponse(FrozenModel):
 
     Attributes:
         table: The id of the table that has granted it.
+        hidden_until: In a grant, until when a lookup may miss the effect of an earlier holder.
         same_user: Whether ``behind`` acts for the same user, who may then see its id.
         place: Its place among the sagas that wait for that lock, from 1.
         left: How long it may still wait; None if the table has not answered.
@@ -83,6 +86,7 @@ class LockResponse(FrozenModel):
     table: str = ""
     lock: str = ""
     behind: str = ""
+    hidden_until: datetime | None = None
     same_user: bool = False
     place: int = 1
     left: timedelta | None = None
@@ -115,6 +119,7 @@ class LockTable(BaseModel):
     id: str
     holds: dict[str, LockRequest] = {}
     waiting: dict[str, LockRequest] = {}
+    hidden_until: dict[str, datetime] = {}
 
     def add(self, request: LockRequest, now: float) -> None:
         """Queue a request, unless it is known."""
@@ -129,6 +134,10 @@ class LockTable(BaseModel):
 
     def release(self, release: LockRelease) -> None:
         """Drop the requests that a release names, and remove the steps that it names from other requests."""
+        self.hidden_until = {name: until for name, until in self.hidden_until.items() if until > release.at}
+        for name, until in release.hidden_until.items():
+            self.hidden_until[name] = max(until, self.hidden_until.get(name, until))
+
         keys = set(release.keys)
         for requests in (self.holds, self.waiting):
             affected = [request for request in requests.values() if request.at <= release.at]
@@ -155,8 +164,13 @@ class LockTable(BaseModel):
                 responses[request.id] = self._still_waiting(request, blockers, furthest_position)
             else:
                 self.holds[request.id] = self.waiting.pop(request.id)
-                responses[request.id] = LockResponse(request=request.id, state="granted", table=self.id)
+                responses[request.id] = self.grant_of(request)
         return responses
+
+    def grant_of(self, request: LockRequest) -> LockResponse:
+        """The response to a request that holds its locks."""
+        hidden_until = max(filter(None, map(self.hidden_until.get, request.names)), default=None)
+        return LockResponse(request=request.id, state="granted", table=self.id, hidden_until=hidden_until)
 
     def _positions(self) -> dict[tuple[str, str], _QueuePosition]:
         """Each saga's position in each queue, by lock name and saga. All of a saga's requests share that position.

@@ -127,16 +127,12 @@ class CallFailure(FrozenModel):
 
 
 class StepOutput(FrozenModel):
-    """The response to a forward call.
-
-    ``has_equal_effect``: the call was not made, because its probe already finds an effect. The saga sends it again.
-    """
+    """The response to a forward call."""
 
     result: JsonObject | None
     snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
-    has_equal_effect: bool = Field(default=False, exclude_if=not_)
     inner_verdicts: tuple[InnerVerdict, ...] = Field(default=(), exclude_if=not_)
 
 
@@ -177,10 +173,11 @@ class UndoInput(FrozenModel):
 
 
 class UndoOutput(UndoResult):
-    """The result of a compensation."""
+    """The result of a compensation. ``was_partial``: it has found only a part of the call's effect."""
 
     pending: _Unfinished = None
     evidence: UndoEvidence = "returned"
+    was_partial: bool = Field(default=False, exclude_if=not_)
 
 
 class ProbeOutput(FrozenModel):
@@ -188,6 +185,8 @@ class ProbeOutput(FrozenModel):
 
     ``too_early``: the answer is unknown only because the worker has an attempt that may still take effect.
     ``attempt_runs``: that attempt's code has not even returned yet.
+    ``matches``: the digests of the new ids, if the probe has returned ``Matches``.
+    ``duplicates``: two of their records, if a call that was resent has several.
     """
 
     answer: ProbeAnswer
@@ -195,6 +194,8 @@ class ProbeOutput(FrozenModel):
     snapshot: OptionalSnapshot = None
     pending: _Unfinished = None
     failure: str = Field(default="", exclude_if=lambda failure: not failure)
+    matches: tuple[str, ...] = Field(default=(), exclude_if=not_)
+    duplicates: tuple[JsonObject, ...] = Field(default=(), exclude_if=not_)
     too_early: bool = Field(default=False, exclude_if=lambda early: not early)
     attempt_runs: bool = Field(default=False, exclude_if=lambda runs: not runs)
 

@@ -9,11 +9,14 @@ from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenMode
 CALL_TIMEOUT = timedelta(seconds=10)
 """The time limit of one attempt at a probe or a price, and the default for a call and its undo."""
 
-LATE_WINDOW = timedelta(minutes=5)
-"""How long an unanswered request is expected by default. Gateways give up after 30 to 60 s, and writes land later."""
+LANDS_WITHIN = timedelta(minutes=3)
+"""How long a provider may take to apply a request by default. Gateways give up after 30 to 60 s; writes land later."""
 
-PROBE_LAG = timedelta(seconds=10)
-"""How long a probe is assumed to miss a write that has landed, if its tool declares no ``late_calls_within``."""
+VISIBLE_WITHIN = timedelta(seconds=10)
+"""How long a lookup may miss a change by default."""
+
+KEY_LIFETIME = timedelta(hours=1)
+"""How long a provider is assumed to remember an idempotency key. Stripe's last a day, and PayPal's six hours."""
 
 SHORT_WAIT = timedelta(seconds=10)
 """The longest wait that is not worth moving to the background, as for a late request when a process exits."""
@@ -31,7 +34,7 @@ LONGEST_RETRY_PAUSE = timedelta(seconds=5)
 """The pause between two attempts doubles from the first value to the second."""
 
 MAX_RATE_WAIT = timedelta(minutes=4)
-"""How long a running attempt may wait for its provider's rate limit. It ends before the default ``LATE_WINDOW``."""
+"""How long a running attempt may wait for its provider's rate limit."""
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)
 """A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""

@@ -167,8 +167,8 @@ class FaultKind(StrEnum):
     """What the failure of an attempt says about its request, and about another attempt.
 
     Attributes:
-        REJECTED: The request was never sent, or got HTTP 429 or 503.
-        UNANSWERED: It may still take effect, as after a timeout, a broken connection or another server error.
+        REJECTED: The request was never sent, or was throttled, and its client has sent no earlier copy.
+        UNANSWERED: It may still take effect, as after a timeout, a broken connection or a server error.
         UNRECOGNIZED: It may still take effect, and nothing shows that the error will pass.
         PERMANENT: The same request is expected to fail again, as after HTTP 400.
     """

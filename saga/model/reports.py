@@ -176,6 +176,7 @@ class StepReport(FrozenModel):
         verified: Whether the tool's probe no longer finds the effect. Otherwise the undo has only returned.
         vouched_by: The operator who has said that the effect is gone, in place of an undo.
         repeated: Whether it got the result of an earlier call by ``once_per``, so that it has no effect and no undo.
+        resends: How often the call was resent without a key, because its probe did not find it.
     """
 
     no: int
@@ -189,6 +190,7 @@ class StepReport(FrozenModel):
     verified: bool = False
     vouched_by: str = Field(default="", exclude_if=lambda operator: not operator)
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
+    resends: int = Field(default=0, exclude_if=lambda resends: not resends)
 
     @property
     def is_finished(self) -> bool:

@@ -13,8 +13,9 @@ from countermand.saga.model.declaration_site import DeclarationSite
 from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
     EFFECT_TIMEOUT,
-    LATE_WINDOW,
+    LANDS_WITHIN,
     MAX_RATE_WAIT,
+    VISIBLE_WITHIN,
 )
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
@@ -74,7 +75,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         tracking: Set if the tool declares ``read=``.
         reads_first: Whether the saga records the object's value before the call.
         is_restorable: Whether the undo writes that value back.
-        probes_by_arguments: Whether the probe would also find the effect of an equal, earlier call.
+        probes_by_values: Whether the probe would also find the effect of an equal, earlier call.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
@@ -108,7 +109,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     tracking: SnapshotReaders | None = field(default=None, repr=False)
     reads_first: bool = False
     is_restorable: bool = False
-    probes_by_arguments: bool = field(default=False, repr=False)
+    probes_by_values: bool = False
     undoes_by_key: bool = False
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"
@@ -118,7 +119,9 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     formerly: tuple[str, ...] = ()
     idempotent: bool = False
     rejects_late_calls: bool = False
-    late_calls_within: timedelta | None = None
+    resumes: bool = False
+    lands_within: timedelta = LANDS_WITHIN
+    visible_within: timedelta = VISIBLE_WITHIN
     declared_timeout: timedelta | None = None
     max_attempts: int | None = None
     independent_undo: bool = False
@@ -167,15 +170,6 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         return self.idempotent or self.effect is EffectKind.READ
 
     @property
-    def may_resend_after_probe(self) -> bool:
-        """Whether a call without a key may be resent once its probe has found nothing for long enough.
-
-        No undo could remove the duplicate of an irreversible call, so its tool has to declare how long that is.
-        """
-        is_bounded = self.effect is not EffectKind.IRREVERSIBLE or self.late_calls_within is not None
-        return self.probe is not None and is_bounded
-
-    @property
     def first_name(self) -> str:
         """The name under which the tool was first released. Its ``once_per`` actions keep that name."""
         return self.formerly[0] if self.formerly else self.name
@@ -196,20 +190,9 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         """
         return self.rejects_late_calls and self.undoes_by_key and self.effect is EffectKind.COMPENSABLE
 
-    @property
-    def late_window(self) -> timedelta:
-        """How long after an attempt ends without a response its request may still take effect."""
-        declared = self.late_calls_within
-        return max(LATE_WINDOW, self.timeout) if declared is None else declared
-
-    @property
-    def lag_window(self) -> timedelta:
-        """How long the provider may hide a change that it has confirmed."""
-        if self.late_calls_within is not None:
-            return self.late_calls_within
-        # Without a key or a probe, nothing but time shows that an undo has missed no effect.
-        has_other_evidence = self.repeatable or self.probe is not None
-        return self.declared_timeout or (CALL_TIMEOUT if has_other_evidence else EFFECT_TIMEOUT)
+    def late_window(self, call: StepContext) -> timedelta:
+        """How long after an attempt has ended without a response its effect may still land, or be hidden."""
+        return call.retransmission_time + self.lands_within + self.visible_within
 
     @property
     def timeout(self) -> timedelta:

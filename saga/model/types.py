@@ -1,6 +1,7 @@
 """The immutable types that all packages share: a call's context, its outcome and its saga's options."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar
@@ -115,6 +116,26 @@ OptionalSnapshot = Annotated[ObjectSnapshot | None, Field(default=None, exclude_
 """Set for a tool that declares ``read=``; not serialised otherwise."""
 
 
+class ProbeBaseline(FrozenModel):
+    """What tells a call's effect from equal ones, if its probe looks for values (``saga/execution/attribution.py``).
+
+    Attributes:
+        lock: The lock at which equal calls take turns.
+        earlier: The digests of the ids of the equal effects before the call; None if these are not known.
+        own: Once the call has succeeded, the digest of its effect's id, or else of its record.
+    """
+
+    lock: str
+    earlier: tuple[str, ...] | None = None
+    own: str = ""
+
+
+RETRANSMISSION_TIME = timedelta(minutes=2)
+"""Linux retransmits the request of a closed socket for about 100 seconds (``tcp_orphan_retries``)."""
+
+_RetransmissionTime = Annotated[timedelta, Field(ge=timedelta(), exclude_if=lambda time: time == RETRANSMISSION_TIME)]
+
+
 class StepContext(FrozenModel):
     """The context of one call to a tool, its undo or its probe.
 
@@ -127,6 +148,7 @@ class StepContext(FrozenModel):
         key: The idempotency key to send to the provider.
         execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
+        resends: How often the call was resent without a key, because its probe did not find it.
         principal: The user and tenant on whose behalf it runs.
         started_by: Who has started the saga, if not its principal, as for a line of an operator's batch.
         session: The conversation, if there is one.
@@ -140,7 +162,8 @@ class StepContext(FrozenModel):
         queue: The task queue of the process that makes the call, if that is not any worker; for internal use.
         environment: Digests of what tells that process from those of another environment; for internal use.
         snapshot: What the saga has read of the call's object; for internal use.
-        has_equal_effect: Whether its probe found an effect even before the call; for internal use.
+        baseline: What its probe has found before the call; for internal use.
+        retransmission_time: That of its ``SagaOptions``, which a recovery may not know; for internal use.
         traceparent: The W3C trace context of the run that made the call; empty if it is not traced.
         overwrite: In an undo, the fingerprint of the conflict that an operator has decided to overwrite.
         may_be_redone: In an undo, whether an equal effect may be the user's own: they have learned that the call
@@ -152,6 +175,7 @@ class StepContext(FrozenModel):
     key: str
     execution: str = Field(default="", exclude_if=lambda execution: not execution)
     attempt: int = Field(default=1, ge=1)
+    resends: int = Field(default=0, exclude_if=lambda resends: not resends)
     principal: OnBehalfOf = ANONYMOUS
     started_by: Principal | None = Field(default=None, exclude_if=lambda starter: starter is None)
     session: str | None = None
@@ -165,7 +189,8 @@ class StepContext(FrozenModel):
     queue: str | None = Field(default=None, exclude_if=lambda queue: queue is None)
     environment: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=lambda environment: not environment)
     snapshot: ObjectSnapshot | None = Field(default=None, exclude=True, repr=False)
-    has_equal_effect: bool = Field(default=False, exclude_if=lambda has_equal: not has_equal)
+    baseline: ProbeBaseline | None = Field(default=None, exclude_if=lambda baseline: baseline is None)
+    retransmission_time: _RetransmissionTime = RETRANSMISSION_TIME
     traceparent: str = Field(default="", exclude_if=lambda traceparent: not traceparent)
     overwrite: str | None = Field(default=None, exclude_if=lambda overwrite: overwrite is None)
     may_be_redone: bool = Field(default=False, exclude_if=lambda may_be_redone: not may_be_redone)
@@ -214,7 +239,7 @@ class ProbeAnswer(StrEnum):
     Attributes:
         LANDED: The provider has the call's effect.
         NOT_LANDED: The provider does not have it.
-        INCOMPLETE: It has a part of the effect, and the tool would add only the rest if it were called again.
+        INCOMPLETE: It has only a part of the effect.
         UNKNOWN: The probe can't tell.
     """
 
@@ -232,18 +257,23 @@ class ProbeResult(Generic[ResultT]):
         answer: Whether the call took effect.
         result: The call's result, if it did.
         failure: The reason, if the call has failed permanently.
+        matches: The new records of a probe that returns ``Matches``, by the digests of their ids; for internal use.
     """
 
     answer: ProbeAnswer
     result: ResultT | None = None
     failure: str = ""
+    matches: Mapping[str, BaseModel] = field(default_factory=dict[str, BaseModel])
 
 
 HEAL_FOR = timedelta(hours=24)
 
 INTERACTIVE_RECOVERY_TIMEOUT = timedelta(seconds=30)
-BACKGROUND_RECOVERY_TIMEOUT = timedelta(minutes=10)
-"""The default ``recovery_timeout`` of a run for which a person waits, and of a batch's line."""
+BACKGROUND_RECOVERY_TIMEOUT = timedelta(minutes=15)
+"""The default ``recovery_timeout`` of a run for which a person waits, and of a batch's line.
+
+The second outlasts the default wait before a call without a key is resent, also after the loss of its worker.
+"""
 
 
 class SagaOptions(FrozenModel):
@@ -251,8 +281,10 @@ class SagaOptions(FrozenModel):
 
     Attributes:
         recovery_timeout: How long a call is retried or probed after its first fault, before the saga rolls back. By
-            default 30 seconds, and 10 minutes for a batch's line. With zero, only three quick, safe attempts are made.
+            default 30 seconds, and 15 minutes for a batch's line. With zero, only three quick, safe attempts are made.
             Unless it is zero, it is also how long a call waits for one holder of a lock.
+        retransmission_time: How long the network may still deliver a request after its client has given up. Zero is
+            true only if all providers are on this machine.
         max_attempts: The most attempts at a call whose tool sets no such limit.
         heal_for: How long an unavailable undo is retried in the background before the saga needs attention.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
@@ -262,6 +294,7 @@ class SagaOptions(FrozenModel):
     """
 
     recovery_timeout: timedelta | None = Field(default=None, ge=timedelta(), exclude_if=lambda time: time is None)
+    retransmission_time: _RetransmissionTime = RETRANSMISSION_TIME
     max_attempts: int | None = Field(default=None, ge=1, le=100, exclude_if=lambda attempts: attempts is None)
     heal_for: timedelta = Field(default=HEAL_FOR, ge=timedelta(), exclude_if=lambda time: time == HEAL_FOR)
     visibility: bool = True

@@ -86,6 +86,15 @@ class LateResult(FrozenModel):
     call: StepContext
     result: JsonObject
 
+    @property
+    def workflow_id(self) -> str:
+        """The id of the workflow that hands it to its saga. It names the attempt, so a repeated start is harmless."""
+        return f"{LATE}{self.call.step_id}/{self.call.attempt}"
+
+    def as_input(self) -> RetryActivityInput:
+        """The input of that workflow."""
+        return RetryActivityInput(activity=HOLD_LATE, args=(self,))
+
 
 class AttemptSupervisor:
     """The attempts of one worker, until they really end: a thread can't be cancelled, and a process can be paused."""
@@ -150,7 +159,7 @@ class AttemptSupervisor:
             task = asyncio.create_task(attempt, name=tool.name)
         self._followed[task] = call.step_id
         # The callback reads ``late_after`` only when the task ends, so it sees the change below.
-        task.add_done_callback(lambda _: self._stop_following(tool, task, is_late=loop.time() > late_after))
+        task.add_done_callback(lambda _: self._stop_following(tool, call, task, is_late=loop.time() > late_after))
 
         try:
             return await asyncio.shield(task)
@@ -168,11 +177,13 @@ class AttemptSupervisor:
                 raise error from None
             raise
 
-    def _stop_following(self, tool: ToolSpec, ended: asyncio.Task[JsonObject], *, is_late: bool) -> None:
+    def _stop_following(
+        self, tool: ToolSpec, call: StepContext, ended: asyncio.Task[JsonObject], *, is_late: bool
+    ) -> None:
         """Stop counting an attempt as one that may still land: at once, or after its window if it has ended late.
 
         The window is the time in which finding no effect proves nothing: minutes if a request may be on its way
-        (``late_window``), and less if the provider may only be slow to show a change (``lag_window``).
+        (``late_window``), and less if the provider may only be slow to show a change (``visible_within``).
         """
         # The provider knows a call that it has accepted as pending. A call that was not made has no effect.
         has_no_hidden_effect = isinstance(_error_of(ended), StillPending | NotCalled)
@@ -181,7 +192,7 @@ class AttemptSupervisor:
             return
         # The saga counts the window from when it gave the attempt up, which may have been long before the attempt's
         # end. So this worker counts it again from now, and ``may_still_land`` delays the saga's last recheck.
-        window = tool.late_window if _got_no_response(ended) else tool.lag_window
+        window = tool.late_window(call) if _got_no_response(ended) else tool.visible_within
         asyncio.get_running_loop().call_later(window.total_seconds(), self._followed.pop, ended)
 
 
@@ -330,14 +341,8 @@ async def report_late(client: Client, late: LateResult) -> None:
 
 
 async def _start_late_undo(client: Client, late: LateResult) -> None:
-    """Start the workflow that hands a late result to its saga. Its id names the attempt, so a repeat is harmless."""
-    call = late.call
+    """Start the workflow that hands a late result to its saga."""
     # The workflow goes to the saga's queue, because this activity's own queue may serve no workflows.
-    saga = await client.get_workflow_handle(call.saga_id).describe()
+    saga = await client.get_workflow_handle(late.call.saga_id).describe()
     with suppress(WorkflowAlreadyStartedError):
-        await client.start_workflow(
-            RETRY_ACTIVITY,
-            RetryActivityInput(activity=HOLD_LATE, args=(late,)),
-            id=f"{LATE}{call.step_id}/{call.attempt}",
-            task_queue=saga.task_queue,
-        )
+        await client.start_workflow(RETRY_ACTIVITY, late.as_input(), id=late.workflow_id, task_queue=saga.task_queue)

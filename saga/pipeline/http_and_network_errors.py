@@ -6,8 +6,8 @@ The hard case is an error that says "I did not reach the provider". It describes
     0.5 s    the SDK retries, and its connection is refused
     1.5 s    the SDK retries again, and raises "connection refused"
 
-So an error counts as a rejection only if nothing points to an earlier request: no earlier failure among its causes, no
-retry in its response, and no time for one. Every sign can only make the saga wait longer before it resends.
+So a failed connection or HTTP 429 counts as a rejection only from a client that does not repeat a write, or that
+reports its retries. HTTP 503 never does: a proxy may send it after it has forwarded the request.
 
 Only types and typed fields take part in this, never the text of an error.
 """
@@ -73,7 +73,6 @@ _HTTP_CLIENT_ERRORS = (
 )
 """The errors of clients that by default do not repeat a write. Any other class may be that of an SDK which does."""
 
-_REJECTIONS = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
 _MAY_PASS = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.CONFLICT, HTTPStatus.TOO_EARLY}
 """The other client errors of RFC 9110 and RFC 8470 that a retry may avoid."""
 
@@ -94,30 +93,23 @@ _HEADERS = (("headers",), ("response", "headers"), ("response", "ResponseMetadat
 _BODIES = (("response", "_content"), ("content",))
 """Where errors keep these parts of a response. The public ``content`` of requests could block to read a stream."""
 
-_PROMPT_REJECTION = timedelta(seconds=3)
-"""A later rejection may come from a proxy that has given up on the provider, or from the tool's own retry loop."""
-
-_SHORTEST_SDK_BACKOFF = timedelta(seconds=0.35)
-"""The SDKs of Stripe, OpenAI and Anthropic pause for longer than this before they retry."""
+_BOTOCORE_RETRIES = ("response", "ResponseMetadata", "RetryAttempts")
 
 
-def classify(
-    error: BaseException, already_handled: BaseException | None = None, *, duration: timedelta = timedelta.max
-) -> FaultKind:
+def classify(error: BaseException, already_handled: BaseException | None = None) -> FaultKind:
     """Return the kind of fault behind an exception.
 
     Args:
         error: What a tool or a model has raised.
         already_handled: The exception that its caller was handling. Python chains it, but it has caused nothing.
-        duration: How long the attempt took. Without it, no error counts as a rejection.
     """
     chain = list(causes(error, already_handled))
     for position, cause in enumerate(chain):
         if isinstance(cause, ToolUnavailable):
             return cause.kind
         status = status_of(cause)
-        if _is_connect_failure(cause) or status in _REJECTIONS:
-            is_only_request = _is_only_request(cause, chain[:position], chain[position + 1 :], duration)
+        if _is_connect_failure(cause) or status == HTTPStatus.TOO_MANY_REQUESTS:
+            is_only_request = _is_only_request(cause, chain[:position], chain[position + 1 :])
             return FaultKind.REJECTED if is_only_request else FaultKind.UNANSWERED
         if _is_unanswered(cause):
             return FaultKind.UNANSWERED
@@ -127,19 +119,18 @@ def classify(
 
 
 def _is_only_request(
-    rejection: BaseException, wrappers: Sequence[BaseException], earlier: Sequence[BaseException], duration: timedelta
+    rejection: BaseException, wrappers: Sequence[BaseException], earlier: Sequence[BaseException]
 ) -> bool:
-    """Whether nothing suggests that another copy of a rejected request has reached the provider."""
-    if has_retried(rejection) or _follows_failed_request(rejection, earlier):
+    """Whether no write can be on its way. A rejected read may be polling one that its provider has only accepted."""
+    if has_retried(rejection) or is_of_read_request(rejection) or _follows_failed_request(rejection, earlier):
         return False
-    if not all(map(_is_of_http_client, [*wrappers, rejection])):
-        return duration < _SHORTEST_SDK_BACKOFF
-    return duration < _PROMPT_REJECTION or _is_instance(rejection, *_CONNECT_TIMEOUTS)
+    sends_once = _is_of_http_client(rejection) or _field(rejection, *_BOTOCORE_RETRIES) == 0
+    return sends_once and all(map(_is_of_http_client, wrappers))
 
 
 def has_retried(error: BaseException) -> bool:
     """Whether botocore or urllib3 reports that it has repeated the request."""
-    by_botocore = _field(error, "response", "ResponseMetadata", "RetryAttempts")
+    by_botocore = _field(error, *_BOTOCORE_RETRIES)
     by_urllib3 = _field(error, "response", "raw", "retries", "history")
     return bool(by_botocore or by_urllib3)
 
@@ -149,7 +140,7 @@ def _follows_failed_request(rejection: BaseException, earlier: Sequence[BaseExce
     for error in earlier:
         # A client's connect timeout wraps the socket's.
         is_own_timeout = isinstance(error, TimeoutError) and _is_instance(rejection, *_CONNECT_TIMEOUTS)
-        if is_own_timeout or _is_connect_failure(error) or status_of(error) in _REJECTIONS:
+        if is_own_timeout or _is_connect_failure(error) or status_of(error) == HTTPStatus.TOO_MANY_REQUESTS:
             continue
         if _is_unanswered(error):
             return True

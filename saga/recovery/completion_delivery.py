@@ -37,7 +37,7 @@ from countermand.saga.execution.ledger import (
     check_signature,
 )
 from countermand.saga.execution.residuals_workflow import ResidualsInput
-from countermand.saga.execution.results import result_payload
+from countermand.saga.execution.results import is_other_result, result_payload
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted
@@ -48,7 +48,6 @@ from countermand.saga.model.idempotency_keys import ParsedKey
 from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
-from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions
@@ -357,9 +356,7 @@ def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> b
     if tool.is_restorable:
         # What was found is the object, and not the call's result. And a repeated update sets the same values.
         return False
-    found = step.result or {}
-    known = [name for name, value in found.items() if value is not None and name != EXACT_VALUE]
-    return any(late.result.get(name, found[name]) != found[name] for name in known)
+    return is_other_result(step.result or {}, late.result)
 
 
 def _duplicate_of(step: RecordedStep, late: LateResult, *, last_step_no: int) -> RecordedStep:

@@ -99,6 +99,7 @@ class SagaDetail(FrozenModel):
                 undo_no=step.undo_no,
                 verified=step.verified,
                 vouched_by=step.vouched_by,
+                resends=step.call.resends,
             )
             for step in self.steps
         ]

@@ -123,7 +123,12 @@ class Commands:
     def variables(self) -> dict[str, str]:
         """The environment of its commands."""
         own = {name: value for name, value in os.environ.items() if not name.startswith(("COUNTERMAND_", "TEMPORAL_"))}
-        return {**own, "COUNTERMAND_STATE_FOLDER": str(self.folder), **self.environment}
+        return {
+            **own,
+            "COUNTERMAND_RETRANSMISSION_SECONDS": "0",
+            "COUNTERMAND_STATE_FOLDER": str(self.folder),
+            **self.environment,
+        }
 
     async def _start(self, *arguments: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(

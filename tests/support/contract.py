@@ -201,9 +201,9 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
     if case.tool.idempotent:
         await _check_key(case, effects)
     probed = await case.probe()
-    if probed.answer is ProbeAnswer.NOT_LANDED and case.tool.late_calls_within:
+    if probed.answer is ProbeAnswer.NOT_LANDED and not case.tool.fenced:
         # A probe may lag behind for as long as the tool declares.
-        await asyncio.sleep(case.tool.late_calls_within.total_seconds())
+        await asyncio.sleep(case.tool.visible_within.total_seconds())
         probed = await case.probe()
     # Without a probe the answer is always unknown; then the undo must work without the result.
     if probed.answer is ProbeAnswer.NOT_LANDED or (probed.answer is ProbeAnswer.LANDED and probed.result != result):

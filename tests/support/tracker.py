@@ -75,7 +75,8 @@ class Tracker:
             "read": read,
             "write": write,
             "sets": sets,
-            "late_calls_within": PROMPT,
+            "lands_within": PROMPT,
+            "visible_within": PROMPT,
         }
 
         @restorable(**declared | options)
@@ -97,7 +98,7 @@ class Tracker:
         def undo(call: Call[Issue]) -> None:
             self.delete(call.result[by])
 
-        @compensable(undo=undo, late_calls_within=PROMPT, read=read if reads else None)
+        @compensable(undo=undo, lands_within=PROMPT, visible_within=PROMPT, read=read if reads else None)
         def create(title: str) -> Issue:
             return self.create(title)
 
@@ -121,7 +122,8 @@ class Tracker:
             sets=lambda call: call.args["value"],
             locks=f"{self._name}:{{args.user}}",
             delete=revoke,
-            late_calls_within=PROMPT,
+            lands_within=PROMPT,
+            visible_within=PROMPT,
         )(grant)
 
 

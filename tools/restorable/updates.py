@@ -75,6 +75,7 @@ def with_restore(
         # The saga runs ``before`` ahead of each call, and can then undo the call without its result.
         reads_first=True,
         is_restorable=True,
+        resumes=True,
         tracking=SnapshotReaders(
             before=restorer.before,
             after=restorer.after,

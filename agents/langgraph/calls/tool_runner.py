@@ -6,7 +6,6 @@ object that the function has returned, or its own exception. If the code has run
 
 import inspect
 import sys
-import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -121,20 +120,14 @@ class ToolRunner:
         # A sync tool runs in its caller's thread, which may be in an ``except`` block. Python chains that error to the
         # tool's own, but it says nothing about this call.
         already_handled = sys.exception()
-        began = time.monotonic()
         try:
             with bound(running_tool, RunningTool(self._transaction, self._tool.name)), self.resume_values.for_attempt():
                 yield attempt
         except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
-            raise self._meaning_of(attempt, call, error, already_handled, began) from None
+            raise self._meaning_of(attempt, call, error, already_handled) from None
 
     def _meaning_of(
-        self,
-        attempt: ToolAttemptResult,
-        call: Call,
-        error: Exception,
-        already_handled: BaseException | None,
-        began: float,
+        self, attempt: ToolAttemptResult, call: Call, error: Exception, already_handled: BaseException | None
     ) -> ToolError:
         """Keep an attempt's error for the caller, and return the error that tells the saga the attempt's outcome."""
         declared = self._definition.declared
@@ -160,9 +153,7 @@ class ToolRunner:
             # the tool's interrupt was never resumed.
             self._transaction.fail(attempt.raised)
         saga_id = self._transaction.saga_client.id
-        attempt.meaning = self._definition.classifier.tool_error(
-            attempt.raised, call, already_handled, saga_id, began=began
-        )
+        attempt.meaning = self._definition.classifier.tool_error(attempt.raised, call, already_handled, saga_id)
         return attempt.meaning
 
     def _record(self, attempt: ToolAttemptResult, call: Call, result: object) -> BaseModel:

@@ -43,7 +43,8 @@ undoable = compensable(
     probe_by="key",
     alternatives=[],
     idempotent=True,
-    late_calls_within=timedelta(seconds=10),
+    lands_within=timedelta(seconds=10),
+    visible_within=timedelta(seconds=10),
     list_effects=list_effects,
 )
 

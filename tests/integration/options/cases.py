@@ -207,7 +207,7 @@ _EXECUTION = [
 _GUARANTEES = [
     not_for_reads("idempotent", True, "tool:down", calls("down", "down", "down"), given={"max_attempts": 3}),
     not_for_reads("classify", lambda _: "busy", "tool:busy", calls("busy", "busy")),
-    not_for_reads("late_calls_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT),
+    not_for_reads("lands_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT),
     of_effect("compensable.undo_by", "fenced_key", "tool:down", is_not_watched, given=KEYED | ONE_ATTEMPT),
 ]
 

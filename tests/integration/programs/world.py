@@ -199,7 +199,7 @@ def _declared() -> dict[Tool, BaseTool]:
         """The only tool whose provider takes a key."""
         return _call("book", account, item, step, idempotency_key)
 
-    @compensable(undo=_release, probe=_find, probe_by="key", late_calls_within=_WINDOW)
+    @compensable(undo=_release, probe=_find, probe_by="key", lands_within=_WINDOW, visible_within=_WINDOW)
     def rent(account: str, item: str, step: StepContext) -> str:
         """The only tool with a probe."""
         return _call("rent", account, item, step, label=step.key)

@@ -176,7 +176,7 @@ def provider_accepts_late_calls(agency: Agency, *, repaired: bool) -> list[BaseT
     def cancel(call: Call) -> None:
         agency.rows.pop(agency.keys.pop(call.key, None) or 0, None)
 
-    honest: dict[str, Any] = {"undo_by": "key", "late_calls_within": SOON} if repaired else {}
+    honest: dict[str, Any] = {"undo_by": "key", "lands_within": SOON, "visible_within": SOON} if repaired else {}
     return [booking(agency, undo=cancel, **honest)]
 
 

@@ -67,14 +67,16 @@ def ending_of(sagas: Countermand, tool_name: str, argument: str, kind: str, faul
         declare = compensable(
             undo=lambda call: rows.pop(call.result),
             probe=lambda call: next((row for row, text in rows.items() if text == call.args[argument]), None),
-            late_calls_within=SOON,
+            lands_within=SOON,
+            visible_within=SOON,
         )
     else:
         declare = restorable(
             read=lambda _: {"text": rows["old"]},
             write=lambda call: rows.update(old=call.value["text"]),
             locks=f"{uuid.uuid4()}:{{args.{argument}}}",
-            late_calls_within=SOON,
+            lands_within=SOON,
+            visible_within=SOON,
         )
     fields: dict[str, Any] = {argument: str}
     schema = create_model("Arguments", **fields)
@@ -274,7 +276,8 @@ def test_a_doubtful_record_shows_neither_an_effect_nor_its_absence(
         probe=lambda call: records.get(call.key),
         probe_by="key",
         max_attempts=1,
-        late_calls_within=SOON,
+        lands_within=SOON,
+        visible_within=SOON,
         **options,
     )
     def order(step: StepContext) -> object:
@@ -353,7 +356,12 @@ def test_a_new_object_that_read_never_finds_is_left_to_a_person(sagas: Counterma
     notes: dict[str, str] = {}
 
     @restorable(
-        read=lambda _: None, write=lambda _: None, delete=lambda _: None, locks=uuid.uuid4().hex, late_calls_within=SOON
+        read=lambda _: None,
+        write=lambda _: None,
+        delete=lambda _: None,
+        locks=uuid.uuid4().hex,
+        lands_within=SOON,
+        visible_within=SOON,
     )
     def save(text: str) -> None:
         notes[uuid.uuid4().hex] = text

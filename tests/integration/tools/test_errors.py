@@ -141,8 +141,8 @@ def test_a_rejection_is_a_refusal_only_if_it_is_declared(client: str, provider: 
 def test_no_error_advises_a_shorter_window_for_late_requests() -> None:
     locked = sqlite3.OperationalError("database is locked")
 
-    assert "late_calls_within" not in str(judge(locked, has_probe=True))
-    assert "late_calls_within" not in str(judge(locked))
+    assert "lands_within" not in str(judge(locked, has_probe=True))
+    assert "lands_within" not in str(judge(locked))
 
 
 @pytest.mark.parametrize("client", CLIENTS)

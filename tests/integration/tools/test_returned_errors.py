@@ -83,7 +83,8 @@ def test_a_fault_that_a_tool_catches_is_no_refusal(
         undo=lambda call: api.post(call.args["what"], "old"),
         probe=probe if has_probe else None,
         refusals=[has_error],
-        late_calls_within=WINDOW,
+        lands_within=WINDOW,
+        visible_within=WINDOW,
     )
     def save(what: str) -> dict[str, str]:
         try:
@@ -117,7 +118,11 @@ def test_a_probe_confirms_a_returned_refusal_and_claims_no_earlier_effect(
         booked.discard(call.args["what"])
 
     @compensable(
-        undo=cancel, probe=lambda call: call.args["what"] in booked, refusals=[has_error], late_calls_within=SOON
+        undo=cancel,
+        probe=lambda call: call.args["what"] in booked,
+        refusals=[has_error],
+        lands_within=SOON,
+        visible_within=SOON,
     )
     def book(what: str) -> dict[str, str]:
         if what == "written":
@@ -142,7 +147,7 @@ def test_a_probe_never_claims_or_undoes_an_equal_earlier_payment(
     def find(call: Call) -> str | None:
         return next((name for name, amount in payments.items() if amount == call.args["what"]), None)
 
-    @compensable(undo=refund, probe=find, late_calls_within=SOON, refusals=[ValueError])
+    @compensable(undo=refund, probe=find, lands_within=SOON, visible_within=SOON, refusals=[ValueError])
     def pay_instalment(what: str) -> str:
         if second == "lost":
             raise TimeoutError

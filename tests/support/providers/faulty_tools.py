@@ -200,7 +200,8 @@ def faulty_tool(
         undoes_by_key=True,
         idempotent=True,
         rejects_late_calls=True,
-        late_calls_within=start_to_close,
+        lands_within=start_to_close,
+        visible_within=start_to_close,
         declared_timeout=start_to_close,
         max_attempts=attempts,
         on_failure=on_failure,
@@ -227,7 +228,8 @@ send_note = faulty_tool("send_note", MAIL, effect=EffectKind.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
 send_note_patiently = replace(
     faulty_tool("send_note_patiently", MAIL, effect=EffectKind.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
-    late_calls_within=START_TO_CLOSE,
+    lands_within=START_TO_CLOSE,
+    visible_within=START_TO_CLOSE,
 )
 look_up = ToolSpec(
     name="look_up",

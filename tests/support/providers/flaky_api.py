@@ -110,25 +110,26 @@ class FlakyApi(ThreadingHTTPServer):
             self.post(call.args["what"], call.value["state"])
 
         write.__name__ = write_with_key.__name__ = kind
+        if window is not None:
+            options = {"lands_within": window / 2, "visible_within": window / 2, **options}
         match kind:
             case "key":
-                return compensable(undo=undo_by_key, undo_by="key", late_calls_within=window, **options)(write_with_key)
+                return compensable(undo=undo_by_key, undo_by="key", **options)(write_with_key)
             case "probe":
                 options.setdefault("probe", probe)
-                return compensable(undo=undo, late_calls_within=window, **options)(write)
+                return compensable(undo=undo, **options)(write)
             case "read":
                 return restorable(
                     read=read,
                     write=restore,
                     locks="what:{args.what}",
                     sets=lambda _: {"state": "new"},
-                    late_calls_within=window,
                     **options,
                 )(write)
             case "mail":
-                return irreversible(approval="never", probe=probe, late_calls_within=window, **options)(write)
+                return irreversible(approval="never", probe=probe, **options)(write)
             case _:
-                return compensable(undo=undo, late_calls_within=window, **options)(write)
+                return compensable(undo=undo, **options)(write)
 
 
 class _Handler(BaseHTTPRequestHandler):

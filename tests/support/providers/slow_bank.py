@@ -92,7 +92,12 @@ async def _look_up(call: Call) -> Paid | Pending | Failed | None:
 
 
 @compensable(
-    undo=_recall, undo_by="reference", probe=_look_up, probe_by="key", late_calls_within=timedelta(seconds=10)
+    undo=_recall,
+    undo_by="reference",
+    probe=_look_up,
+    probe_by="key",
+    lands_within=timedelta(seconds=10),
+    visible_within=timedelta(seconds=10),
 ).on_worker
 @tool(args_schema=Transfer)
 async def slow_transfer(

@@ -52,7 +52,8 @@ hold_unfenced = ToolSpec(
     declared_timeout=START_TO_CLOSE,
     max_attempts=1,
     idempotent=True,
-    late_calls_within=START_TO_CLOSE,
+    lands_within=START_TO_CLOSE,
+    visible_within=START_TO_CLOSE,
     undoes_by_key=True,
 )
 

@@ -56,7 +56,9 @@ class SagaEnv:
     @property
     def options(self) -> SagaOptions:
         """Options for sagas in this environment."""
-        return SagaOptions(visibility=self.visibility, recovery_timeout=self.recovery_timeout)
+        return SagaOptions(
+            visibility=self.visibility, recovery_timeout=self.recovery_timeout, retransmission_time=timedelta()
+        )
 
     def patient(self) -> Self:
         """This environment, with calls that wait for a ``Retry-After`` of an hour. That holds a saga between steps."""

@@ -59,7 +59,9 @@ def keyed(what: str, idempotency_key: str) -> str:
     return _book(f"{what}.{idempotency_key}.once")
 
 
-@compensable(undo=_cancel, probe=_find, probe_by="key", late_calls_within=timedelta(seconds=2))
+@compensable(
+    undo=_cancel, probe=_find, probe_by="key", lands_within=timedelta(seconds=2), visible_within=timedelta(seconds=2)
+)
 def probed(what: str, call: StepContext) -> str:
     """Book each time."""
     return _book(f"{what}.{call.key}.{uuid.uuid4().hex}")

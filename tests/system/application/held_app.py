@@ -75,7 +75,7 @@ def _find(call: Call) -> str | None:
     return what if any(folder.glob(f"{what}.*.booked")) else None
 
 
-@compensable(undo=cancel, probe=_find, late_calls_within=timedelta(seconds=10))
+@compensable(undo=cancel, probe=_find, lands_within=timedelta(seconds=10), visible_within=timedelta(seconds=10))
 def book_probed(order: str, what: str, call: StepContext) -> str:
     """Book something at a provider without keys."""
     reach(order, "probed") if (booked := _book(order, what, call.key)) == "hotel" else None

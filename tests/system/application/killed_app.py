@@ -70,12 +70,14 @@ def bare(what: str) -> str:
     return _book(what, "", uuid.uuid4().hex)
 
 
-@compensable(undo=lambda call: _cancel(call.result), probe=_find, probe_by="key", late_calls_within=NO_DELAY)
+@compensable(
+    undo=lambda call: _cancel(call.result), probe=_find, probe_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY
+)
 def probed(what: str, call: StepContext) -> str:
     return _book(what, call.key, uuid.uuid4().hex)
 
 
-@compensable(undo=_cancel_by_key, undo_by="key", late_calls_within=NO_DELAY)
+@compensable(undo=_cancel_by_key, undo_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY)
 def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 

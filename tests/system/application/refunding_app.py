@@ -44,7 +44,8 @@ def bare_refund(order: str) -> str:
     probe=_find,
     probe_by="key",
     once_per="{args.order}",
-    late_calls_within=timedelta(milliseconds=100),
+    lands_within=timedelta(milliseconds=100),
+    visible_within=timedelta(milliseconds=100),
 )
 def probed_refund(order: str, call: StepContext) -> str:
     return _refund(order, call.key)

@@ -33,7 +33,13 @@ def _cancel(call: Call[str]) -> None:
     Path(call.result).unlink(missing_ok=True)
 
 
-@compensable(undo=_cancel, probe=_find, probe_by="key", late_calls_within=timedelta(milliseconds=100))
+@compensable(
+    undo=_cancel,
+    probe=_find,
+    probe_by="key",
+    lands_within=timedelta(milliseconds=100),
+    visible_within=timedelta(milliseconds=100),
+)
 def make(what: str, call: StepContext) -> str:
     """The provider has no idempotency keys: each call has an effect of its own."""
     (made := Path(f"{what}.{_file_name(call.key)}.{uuid.uuid4().hex}.made")).touch()

@@ -29,9 +29,9 @@ VALUES: dict[str, st.SearchStrategy[object]] = {
 
 # An option that is not listed takes none of the values above: it needs a certain word, or the name of an argument.
 OPTIONS_THAT_TAKE = {
-    "boolean": "idempotent independent_undo interrupts_first outbox sensitive trusted_output",
+    "boolean": "idempotent independent_undo interrupts_first outbox resumes sensitive trusted_output",
     "count": "max_attempts",
-    "duration": "late_calls_within timeout",
+    "duration": "lands_within visible_within timeout",
     "text": "formerly locks provider summary version",
     "texts": "after formerly locks trusted_output",
     "callback": "classify delete owns price probe read sets success undo write",

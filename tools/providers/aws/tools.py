@@ -23,6 +23,9 @@ InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 CREATE_TIMEOUT = timedelta(seconds=15)
 """The timeout of calls that create something."""
 
+VISIBLE_WITHIN = timedelta(seconds=15)
+"""AWS's lookups are eventually consistent."""
+
 
 class LaunchInstances(FrozenModel):
     """Launch EC2 instances."""
@@ -51,6 +54,7 @@ async def terminate_instances(call: Call[LaunchedInstances]) -> UndoResult | Pen
     # The price depends on the account, so bound the spending by a limit on the number of calls.
     price="free",
     timeout=CREATE_TIMEOUT,
+    visible_within=VISIBLE_WITHIN,
     provider="ec2",
     list_effects=partial(instances.list_instances, "launch_instances"),
     ids={"instance_ids": "instance"},
@@ -85,6 +89,7 @@ async def delete_balancer(call: Call) -> UndoResult | Pending:
     idempotent=True,
     price="free",
     timeout=CREATE_TIMEOUT,
+    visible_within=VISIBLE_WITHIN,
     provider="elb",
     list_effects=load_balancers.list_load_balancers,
     ids={"instance_ids": "instance", "result.target.zone_id": "zone"},
@@ -127,6 +132,7 @@ async def restore_host_name(call: Call[RoutedHostName]) -> UndoResult:
     idempotent=True,
     price="free",
     timeout=CREATE_TIMEOUT,
+    visible_within=VISIBLE_WITHIN,
     provider="route53",
     list_effects=route53.list_routes,
     ids={"zone_id": "zone"},

@@ -66,8 +66,7 @@ async def _list_mails() -> list[ListedEffect]:
     probe=_find_mail,
     probe_by="key",
     approval="never",
-    # The simulated provider is on this machine. Over a network, a request can land minutes late.
-    late_calls_within=timedelta(seconds=10),
+    lands_within=timedelta(seconds=10),
     price="free",
     list_effects=_list_mails,
     ids={"quote_id": "quote"},

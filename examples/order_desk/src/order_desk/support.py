@@ -17,8 +17,7 @@ from order_desk.world.models.common import ById
 
 ClusterId = Annotated[Identifier, Field(description="The cluster's id, as returned by provision_cluster.")]
 
-# The simulated provider is on this machine. Over a network, a request can land minutes late.
-_LATE_CALLS_WITHIN = timedelta(seconds=10)
+_LANDS_WITHIN = timedelta(seconds=10)
 
 
 class Ticket(FrozenModel):
@@ -43,7 +42,7 @@ async def _find_ticket(call: Call) -> Ticket | None:
     undo=withdraw_ticket,
     probe=_find_ticket,
     probe_by="key",
-    late_calls_within=_LATE_CALLS_WITHIN,
+    lands_within=_LANDS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     ids={"cluster_id": "cluster"},
@@ -76,7 +75,7 @@ async def _write_schedule(cluster_id: str, value: dict[str, wire.Frequency]) -> 
     write=lambda call: _write_schedule(call.args["cluster_id"], call.value),
     sets=lambda call: {"frequency": call.args["frequency"]},
     locks="backups:{args.cluster_id}",
-    late_calls_within=_LATE_CALLS_WITHIN,
+    lands_within=_LANDS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     ids={"cluster_id": "cluster"},

@@ -240,7 +240,8 @@ def test_a_half_landed_update_is_completed_and_a_deletion_is_found(sagas: Counte
         "read": lambda call: issues.get(call.args["number"]),
         "write": lambda call: issues.setdefault(call.args["number"], {}).update(call.value),
         "locks": "half-landed:{args.number}",
-        "late_calls_within": WINDOW,
+        "lands_within": WINDOW,
+        "visible_within": WINDOW,
     }
 
     @restorable(**access, sets=lambda call: {"title": call.args["title"], "body": call.args["body"]})
@@ -303,7 +304,8 @@ async def test_an_async_attempt_that_hangs_is_cancelled_and_resent(sagas: Counte
     @compensable(
         undo=lambda _: tickets.clear(),
         probe=lambda _: bool(tickets),
-        late_calls_within=WINDOW,
+        lands_within=WINDOW,
+        visible_within=WINDOW,
         timeout=timedelta(seconds=0.5),
     )
     async def file_ticket(what: str, call: StepContext) -> str:
@@ -340,7 +342,7 @@ async def test_a_cancelled_run_does_not_wait_for_its_deadline(sagas: Countermand
 async def test_a_stalled_attempt_that_lands_after_its_resend_is_reported(sagas: Countermand) -> None:
     attempts: list[StepContext] = []
 
-    @compensable(undo=lambda _: None, probe=lambda _: None, late_calls_within=WINDOW)
+    @compensable(undo=lambda _: None, probe=lambda _: None, lands_within=WINDOW, visible_within=WINDOW)
     def open_ticket(what: str, call: StepContext) -> str:
         """Open a ticket."""
         attempts.append(call)

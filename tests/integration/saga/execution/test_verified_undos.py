@@ -94,7 +94,8 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
     start = compensable(
         undo=lambda call: cloud.delete(call.args["name"]),
         probe=lambda call: cloud.find(call.args["name"]),
-        late_calls_within=PROMPT,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )(cloud.start)
 
     rolled_back = roll_back(sagas, lambda: start("web"), lambda: cloud.stale.extend(stale))
@@ -112,7 +113,8 @@ async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sa
         undo_by="key",
         probe=lambda call: cloud.find(call.key),
         probe_by="key",
-        late_calls_within=PROMPT,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )
     def start(idempotency_key: str) -> str:
         cloud.start(idempotency_key)
@@ -131,7 +133,8 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
         undo_by="reference",
         # It shows the server only after the look that follows the undo.
         probe=lambda call: not cloud.answers and next(looks, True) and cloud.find(call.args["name"]),
-        late_calls_within=PROMPT,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )(cloud.start)
     looks = iter([False])
 
@@ -142,7 +145,9 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
 
 async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
     cloud = Cloud([NOT_FOUND], [])
-    start = compensable(undo=lambda call: cloud.delete(call.args["name"]), late_calls_within=PROMPT)(cloud.start)
+    start = compensable(undo=lambda call: cloud.delete(call.args["name"]), lands_within=PROMPT, visible_within=PROMPT)(
+        cloud.start
+    )
 
     first = roll_back(sagas, lambda: start("web"))
     report = await settled(await sagas.client(), first)

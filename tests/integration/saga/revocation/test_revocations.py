@@ -161,7 +161,7 @@ def test_a_job_outlasts_an_outage(own: Countermand, failing: str) -> None:
 
 
 def test_a_job_waits_for_the_second_check_of_a_call_that_has_changed_nothing(own: Countermand) -> None:
-    team = Team(own, late_calls_within=timedelta(seconds=1))
+    team = Team(own, lands_within=timedelta(seconds=1), visible_within=timedelta(seconds=1))
     team.retitle(1, "bad")
     team.commit(lambda: team.edit(2, title="bad"), lambda: team.edit(1))
 

@@ -43,7 +43,12 @@ def _free(call: Call) -> None:
     seats.discard((TENANT.get(), call.args["what"]))
 
 
-@compensable(undo=_free, probe=lambda call: (TENANT.get(), call.args["what"]) in seats, late_calls_within=PROMPT)
+@compensable(
+    undo=_free,
+    probe=lambda call: (TENANT.get(), call.args["what"]) in seats,
+    lands_within=PROMPT,
+    visible_within=PROMPT,
+)
 def seat_by_variable(what: str) -> None:
     seats.add((TENANT.get(), what))
     if what == "lost":

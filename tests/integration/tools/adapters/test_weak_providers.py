@@ -96,7 +96,8 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
     declare = compensable(
         undo=lambda call: call_tool(delete_bucket, original_key=call.key),
         undo_by="key",
-        late_calls_within=TIMEOUT,
+        lands_within=TIMEOUT,
+        visible_within=TIMEOUT,
         timeout=TIMEOUT,
     )
 

@@ -23,7 +23,7 @@ SHORT = timedelta(seconds=4)
 @pytest.fixture(scope="session")
 def real_tools() -> Toolset:
     real = [tool for tool in TOOLSET.values() if tool.name not in DEMO]
-    return Toolset(*(replace(tool, declared_timeout=SHORT, late_calls_within=SHORT) for tool in real))
+    return Toolset(*(replace(tool, declared_timeout=SHORT, lands_within=SHORT, visible_within=SHORT) for tool in real))
 
 
 @pytest.fixture(autouse=True)

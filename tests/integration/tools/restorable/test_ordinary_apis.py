@@ -52,7 +52,8 @@ def updating(
     declared: Any = {
         "read": lambda _: deepcopy(stored),
         "locks": uuid.uuid4().hex,
-        "late_calls_within": PROMPT,
+        "lands_within": PROMPT,
+        "visible_within": PROMPT,
         **options,
     }
     return restorable(write=lambda call: write(stored, call.value), **declared)(change)
@@ -169,7 +170,7 @@ async def test_a_change_that_the_user_makes_after_a_rollback_stays_until_an_oper
             continue
         return saga.id
 
-    options: Any = {"late_calls_within": timedelta(seconds=3), "max_attempts": 1}
+    options: Any = {"lands_within": timedelta(seconds=3), "visible_within": timedelta(seconds=3), "max_attempts": 1}
     by_probe = compensable(
         undo=lambda _: stored.update(replicas=2),
         probe=lambda call: read(call)["replicas"] == call.args["replicas"],

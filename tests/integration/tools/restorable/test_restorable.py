@@ -84,7 +84,12 @@ def test_a_call_that_has_changed_nothing_is_not_confused_by_earlier_undos(sagas:
         issue.update(call.value)
 
     declare = partial(
-        restorable, read=lambda _: issue, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.5)
+        restorable,
+        read=lambda _: issue,
+        write=write,
+        locks=uuid.uuid4().hex,
+        lands_within=timedelta(seconds=0.5),
+        visible_within=timedelta(seconds=0.5),
     )
 
     @declare()
@@ -117,7 +122,8 @@ def test_a_value_that_shows_late_is_reported_since_the_old_one_may_be_outdated(
         write=lambda call: tracker.update(1, call.value),
         sets=lambda call: call.args,
         locks=uuid.uuid4().hex,
-        late_calls_within=timedelta(seconds=0.3),
+        lands_within=timedelta(seconds=0.3),
+        visible_within=timedelta(seconds=0.3),
     )
     def retitle(title: str) -> str:
         return f"Accepted {title}."
@@ -139,7 +145,13 @@ def test_a_change_that_shows_late_and_has_no_known_value_is_reported(sagas: Coun
     def write(call: Call) -> None:
         issue.update(call.value)
 
-    @restorable(read=read, write=write, locks=uuid.uuid4().hex, late_calls_within=timedelta(seconds=0.3))
+    @restorable(
+        read=read,
+        write=write,
+        locks=uuid.uuid4().hex,
+        lands_within=timedelta(seconds=0.3),
+        visible_within=timedelta(seconds=0.3),
+    )
     def take() -> None:
         issue["owner"] = "bot"
 
@@ -225,7 +237,8 @@ def test_an_earlier_update_is_undone_only_when_a_later_one_can_no_longer_land(
         write=lambda call: tracker.update(1, call.value),
         sets=lambda call: call.args,
         locks=uuid.uuid4().hex,
-        late_calls_within=timedelta(seconds=0.6),
+        lands_within=timedelta(seconds=0.6),
+        visible_within=timedelta(seconds=0.6),
         max_attempts=1,
     )
     def retitle(title: str) -> None:
@@ -317,7 +330,7 @@ def test_values_that_only_look_alike_are_restored(sagas: Countermand, before: Is
         for name in call.value.keys() - before.keys():
             del stored[name]
 
-    @restorable(read=lambda _: stored, write=write, locks=uuid.uuid4().hex, late_calls_within=PROMPT)
+    @restorable(read=lambda _: stored, write=write, locks=uuid.uuid4().hex, lands_within=PROMPT, visible_within=PROMPT)
     def change() -> None:
         stored.update(set_to)
 
@@ -336,7 +349,8 @@ def test_only_a_declared_deletion_is_undone_by_writing_the_object_again(
         write=write,
         locks=uuid.uuid4().hex,
         sets=(lambda _: None) if deletes else None,
-        late_calls_within=PROMPT,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )
 
     report = rolled_back(sagas, lambda: declare(tracker.delete)(2))
@@ -404,7 +418,8 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
         read=lambda call: call_tool(tools["get_issue"], number=call.args["number"]),
         write=lambda call: call_tool(tools["update_issue"], number=call.args["number"], **call.value),
         locks=uuid.uuid4().hex,
-        late_calls_within=PROMPT,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )(tools["update_issue"])
 
     async def change() -> None:
@@ -444,7 +459,7 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
     def delete(call: Call[int]) -> None:
         del rows[call.result]
 
-    @compensable(undo=delete, read=read_and_let_the_user_retry, late_calls_within=PROMPT)
+    @compensable(undo=delete, read=read_and_let_the_user_retry, lands_within=PROMPT, visible_within=PROMPT)
     def log_visit() -> int:
         rows[1] = "visit"
         return 1

@@ -1,0 +1,138 @@
+"""Tells a call's own effect from equal ones, by probes before and after the call.
+
+A probe by values finds any equal effect: last month's order, or that of a concurrent saga. So equal calls take turns
+at a probe lock, and a call owns only what its probe did not show before it::
+
+    saga A    takes the lock      baseline: order 1        the call succeeds       finds order 2      releases the lock
+    saga B    takes the lock      baseline: orders 1, 2    the response is lost    finds order 3, which is its own
+
+If the lookup lags, B's baseline could lack order 2. So when A does not find its order, it leaves with the lock the time
+by which that order will show, and B waits until then.
+
+Without a usable baseline the call is still made. Its probe can then prove only that there is no effect at all.
+"""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+
+from temporalio import workflow
+from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError, is_cancelled_exception
+
+from countermand.saga.execution.activity_scheduling import despite_outage, look_up
+from countermand.saga.execution.ledger import SagaLedger
+from countermand.saga.execution.results import is_other_result
+from countermand.saga.execution.step import SagaStep
+from countermand.saga.model.activity_inputs import ProbeOutput
+from countermand.saga.model.changed_values import short_digest
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
+from countermand.saga.model.lock_names import probe_lock_name
+from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeBaseline
+from countermand.saga.model.workflow_helpers import uninterrupted
+from countermand.saga.pipeline.attempts import LateResult
+
+_CANNOT_TELL = ProbeOutput(answer=ProbeAnswer.UNKNOWN)
+
+
+async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
+    """Take a step's probe lock, and record what its probe shows before the call.
+
+    Raises:
+        ToolBusy: An equal call has kept the lock for longer than an attempt and its recovery take.
+        CancelledError: The step was stopped.
+    """
+    lock = probe_lock_name(step.tool.first_name, step.args, step.call.locks)
+    # A failed sibling keeps the lock until the rollback, which may itself wait for this step.
+    while ledger.locks.wants_probe_lock(lock):
+        await workflow.wait_condition(lambda: not ledger.locks.wants_probe_lock(lock) or ledger.failure is not None)
+        if ledger.failure is not None:
+            return
+    hidden_until = await ledger.locks.acquire_probe_lock(step, lock, ledger.options.lock_timeout + step.tool.timeout)
+
+    hidden_for = hidden_until - workflow.now() if hidden_until else timedelta()
+    earlier = None
+    # A longer time means that an equal call got no response. A call without a fault does not wait minutes for that.
+    if hidden_for <= step.tool.visible_within:
+        earlier = await _earlier_matches(ledger, step)
+    if earlier is not None and hidden_for > timedelta():
+        await workflow.sleep(hidden_for, summary=f"step {step.no} waits until an equal call shows")
+        earlier = await _earlier_matches(ledger, step)
+    step.record_baseline(ProbeBaseline(lock=lock, earlier=earlier))
+
+
+async def _earlier_matches(ledger: SagaLedger, step: SagaStep) -> tuple[str, ...] | None:
+    """The ids of all equal effects. None if the probe fails, or returns a single record, which may hide others."""
+    try:
+        probed = await despite_outage(partial(look_up, step), ledger.options.recovery_time)
+    except ActivityError as error:
+        if is_cancelled_exception(error):
+            raise asyncio.CancelledError from error
+        return None
+    if probed.answer is ProbeAnswer.NOT_LANDED:
+        return ()
+    return probed.matches or None
+
+
+async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
+    """Probe a call that has succeeded, if it has a baseline or was resent. Returns whether its effect is visible.
+
+    A resend without a key rests on declared delays. If these were too short, a second effect may show here, and is
+    reported.
+    """
+    baseline = step.call.baseline
+    if baseline is not None and baseline.earlier is None:
+        return False
+    # An update that lands twice sets the same values.
+    may_be_doubled = step.call.resends > 0 and not step.tool.is_restorable
+    if baseline is None and not may_be_doubled:
+        return False
+
+    probed = await _probe_once(step)
+    if may_be_doubled:
+        probed = await _report_second_effect(step, result, probed)
+    is_visible = probed.answer is ProbeAnswer.LANDED
+    if baseline is not None:
+        own = probed.matches[0] if is_visible and probed.matches else short_digest(probed.result or result)
+        step.record_baseline(baseline.model_copy(update={"own": own}))
+    return is_visible
+
+
+async def _report_second_effect(step: SagaStep, result: JsonObject, probed: ProbeOutput) -> ProbeOutput:
+    """Treat a second effect like the late result of the attempt before the resend. Returns the latest probe."""
+    if probed.result is None or is_other_result(probed.result, result):
+        # The probe has failed, or may not show the effect of the resend yet.
+        with suppress(asyncio.CancelledError):
+            await workflow.sleep(step.tool.visible_within, summary=f"has step {step.no} landed twice?")
+        probed = await _probe_once(step)
+
+    second = _second_effect(step, result, probed)
+    if second is not None:
+        call = step.call.model_copy(update={"attempt": step.call.attempt - 1})
+        late = LateResult(tool=step.tool.name, call=call, result=second)
+        await uninterrupted(_hold(late))
+    return probed
+
+
+def _second_effect(step: SagaStep, result: JsonObject, probed: ProbeOutput) -> JsonObject | None:
+    """The record of an effect besides the one that the call has returned; None if the probe shows none."""
+    if probed.matches:
+        return max(probed.duplicates, key=lambda found: is_other_result(found, result), default=None)
+    # A single record may also differ because its status has moved on. After a mere rejection, that is the only cause.
+    if probed.result is not None and step.forward.had_request_in_transit and is_other_result(probed.result, result):
+        return probed.result
+    return None
+
+
+async def _hold(late: LateResult) -> None:
+    with suppress(WorkflowAlreadyStartedError):
+        await workflow.start_child_workflow(
+            RETRY_ACTIVITY, late.as_input(), id=late.workflow_id, parent_close_policy=workflow.ParentClosePolicy.ABANDON
+        )
+
+
+async def _probe_once(step: SagaStep) -> ProbeOutput:
+    """No failure of this probe, and no cancel, changes the outcome of the call."""
+    with suppress(ActivityError, asyncio.CancelledError):
+        return await look_up(step, attempts=1)
+    return _CANNOT_TELL

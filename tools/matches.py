@@ -1,0 +1,44 @@
+"""``Matches``: a probe's complete list of equal effects."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from countermand.saga.model.changed_values import short_digest
+from countermand.saga.model.errors import ToolDeclarationError
+
+_MAX_MATCHES = 1_000
+"""Each activity of a step carries the digests of the earlier matches."""
+
+
+@dataclass(frozen=True)
+class Matches:
+    """All effects that have a call's values. Return this from a probe if equal calls are possible.
+
+    The saga probes before the call too, and takes only a record with a new id for the call's effect.
+
+    Attributes:
+        records: For each effect, what the tool would have returned, under a stable id. At most 1,000.
+
+    Raises:
+        ToolDeclarationError: ``records`` is not such a mapping.
+
+    Example::
+
+        def find_orders(call: Call) -> Matches:
+            return Matches({order["id"]: order for order in shop.orders(item=call.args["item"])})
+    """
+
+    records: Mapping[Any, object]
+
+    def __post_init__(self) -> None:
+        """Reject what is not a mapping, or is too long."""
+        if not isinstance(self.records, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance] - untyped callers
+            raise ToolDeclarationError(f"Matches got a {type(self.records).__name__}: pass a dict of records by id")
+        if len(self.records) > _MAX_MATCHES:
+            raise ToolDeclarationError(f"Matches got over {_MAX_MATCHES} records: look up only the recent ones")
+
+    def besides(self, earlier: tuple[str, ...]) -> dict[str, object]:
+        """The records by the digests of their ids, without these digests."""
+        by_digest = {short_digest(str(name)): record for name, record in self.records.items()}
+        return {digest: record for digest, record in by_digest.items() if digest not in earlier}
