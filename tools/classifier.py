@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterator, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from subprocess import CompletedProcess
 from typing import Any, cast, get_args
 
 from pydantic import BaseModel
@@ -160,7 +161,8 @@ class OutcomeClassifier:
         """Judge what an undo returns. It may be a collection of responses, each of which has to be a success."""
         # An undo may return the removed record, so an error field that echoes the call's argument is not a failure.
         echoed = {name: value for name, value in call.args.items() if name in {"error", "errors"}}
-        for response in map(finished, _responses_in(returned)):
+        responses = [finished(response) for response in _responses_in(returned)]
+        for response in responses:
             if response is False and effect_is_known:
                 # False may mean "failed" or "nothing to undo". The call has had an effect, so assume the worse.
                 raise ToolRefused(
@@ -174,7 +176,7 @@ class OutcomeClassifier:
                 raise kind(for_developer(f"the undo returned {as_text(response):.200}", advice))
             if failure := failure_in(response, echoed):
                 raise ToolUnavailable(f"the undo returned {failure}")
-        return returned if isinstance(returned, UndoResult) else UndoResult(effective=returned is not False)
+        return _combined(responses)
 
     def is_ambiguous(self, content: object) -> bool:
         """Whether a result is a sentence, and nothing in the declaration says how the tool reports its errors."""
@@ -334,12 +336,41 @@ def _error_of_class(error_class: object, message: str, retry_after: timedelta | 
 
 
 def _responses_in(returned: object) -> Iterator[object]:
-    """Yield a value, or all values in its lists, tuples and sets. A named tuple is one response."""
+    """Yield a value, or all values in its lists, tuples and sets. A named tuple is one response.
+
+    A dict may be a record, whose ``"active": False`` is no failure. So only its values that can't be data count too.
+    """
     if type(returned) in {list, tuple, set, frozenset}:
         for part in cast("list[object]", returned):
             yield from _responses_in(part)
+    elif type(returned) is dict:
+        fields = cast("dict[object, object]", returned)
+        values = list(_responses_in([*fields.values()]))
+        responses = [value for value in values if _is_response(value)]
+        yield from responses
+        if not values or len(responses) < len(values):
+            yield fields
     else:
         yield returned
+
+
+def _is_response(value: object) -> bool:
+    """Whether a value is the outcome of a request by its very type, and so can't be a field of a record."""
+    match value:
+        case UndoResult() | BaseException() | CompletedProcess():
+            return True
+        case object(status_code=int(), headers=_) | object(status=int(), headers=_):
+            return True
+        case _:
+            return inspect.iscoroutine(value)
+
+
+def _combined(responses: list[object]) -> UndoResult:
+    """Sum up an undo's successful responses: it has had an effect unless each says that there was nothing to undo."""
+    results = [each if isinstance(each, UndoResult) else UndoResult(effective=each is not False) for each in responses]
+    # An empty collection says as little as None: it may be the lines that are left in a cart.
+    effective = not results or any(result.effective for result in results)
+    return UndoResult(effective=effective, detail="; ".join(result.detail for result in results if result.detail))
 
 
 def _mistake_in(option: str, error: Exception) -> str:

@@ -74,26 +74,25 @@ def _choices_for_parts(template: str, args: JsonObject, principal: Principal) ->
         # The split alternates between literal text and the paths in braces.
         is_field = index % 2 == 1
         if is_field:
-            distinct_values = dict.fromkeys(_values_at(call, part.split(".")))
-            choices.append(list(distinct_values))
+            texts: list[str] = []
+            for value in values_at(call, part.split(".")):
+                # A mapping, such as quantities by item, stands for its keys.
+                texts += value.keys() if isinstance(value, dict) else [lock_text(value)]
+            choices.append(list(dict.fromkeys(texts)))
         else:
             choices.append([part])
     return choices
 
 
-def _values_at(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
-    """Yield the values at a path of field names, through all items of any list on the way."""
+def values_at(value: JsonValue, path: Sequence[str]) -> Iterator[JsonObject | str | float]:
+    """Yield the values at exactly this path of field names, through all items of any list, and without None."""
     if isinstance(value, list):
         for item in value:
-            yield from _values_at(item, path)
-    elif isinstance(value, dict):
-        if path:
-            yield from _values_at(value.get(path[0]), path[1:])
-        else:
-            # A mapping, such as quantities by item, stands for its keys.
-            yield from value.keys()
+            yield from values_at(item, path)
+    elif isinstance(value, dict) and path:
+        yield from values_at(value.get(path[0]), path[1:])
     elif value is not None and not path:
-        yield lock_text(value)
+        yield value
 
 
 def lock_text(value: str | float) -> str:

@@ -7,7 +7,7 @@ then owns ``payment/pi_1``, so ``refund(payment_id="pi_1")`` passes, and ``refun
 Here ``payment`` is the id's kind. The policy takes no field for an id because of its name.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache, partial
 from typing import NamedTuple, cast
 
@@ -22,6 +22,7 @@ from countermand.saga.model.activity_inputs import ProposedCall, owns_name
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT
 from countermand.saga.model.errors import PolicyRefused, UnownedResourceId
 from countermand.saga.model.exception_formatting import for_developer
+from countermand.saga.model.lock_names import values_at
 from countermand.saga.model.serialization import EXACT_VALUE
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import JsonObject
@@ -57,21 +58,9 @@ def owned_ids(tool: ToolSpec, result: JsonValue) -> list[str]:
     return [
         f"{kind}/{id_}"
         for path, kind in tool.result_ids.items()
-        for id_ in _ids_at(forms, path.split("."))
-        if len(id_) <= MAX_ID
+        for id_ in values_at(forms, path.split("."))
+        if not isinstance(id_, dict) and len(str(id_)) <= MAX_ID
     ]
-
-
-def _ids_at(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
-    """Yield the ids at exactly this path, through any lists. The ``id`` of an order's line is no order's id."""
-    if isinstance(value, list):
-        for item in value:
-            yield from _ids_at(item, path)
-    elif isinstance(value, dict):
-        if path:
-            yield from _ids_at(value.get(path[0]), path[1:])
-    elif value is not None and not path:
-        yield str(value)
 
 
 def used_ids(tool: ToolSpec, args: JsonValue) -> list[str]:

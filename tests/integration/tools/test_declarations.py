@@ -12,6 +12,7 @@ from threading import Thread
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import httpx
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
@@ -26,6 +27,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     StepContext,
+    UndoResult,
     compensable,
     irreversible,
     read_only,
@@ -176,7 +178,11 @@ class Named(NamedTuple):
     status: str
 
 
-@pytest.mark.parametrize("failure", [Slotted(ok=False), [[Named("failed")]], SimpleNamespace(error="busy")], ids=repr)
+@pytest.mark.parametrize(
+    "failure",
+    [Slotted(ok=False), [[Named("failed")]], SimpleNamespace(error="busy"), {"1A": [httpx.Response(503)]}],
+    ids=repr,
+)
 def test_an_undo_that_returns_an_error_in_any_container_is_retried(sagas: Countermand, failure: object) -> None:
     failures = [failure]
     seats: set[str] = set()
@@ -188,6 +194,35 @@ def test_an_undo_that_returns_an_error_in_any_container_is_retried(sagas: Counte
     rolled_back_after(sagas, book)
 
     assert not seats
+
+
+NOTHING = UndoResult(effective=False)
+
+
+@pytest.mark.parametrize(
+    ("response", "status"),
+    [
+        (NOTHING, "noop"),
+        ([NOTHING], "noop"),
+        ({"1A": NOTHING}, "noop"),
+        ([False, (False,)], "noop"),
+        ([False, True], "done"),
+        ({"active": False}, "done"),
+        ({"last_payment": {"status": "failed"}, "job": SimpleNamespace(status_code=500)}, "done"),
+    ],
+    ids=repr,
+)
+def test_an_undo_has_had_an_effect_if_any_of_its_responses_has(
+    sagas: Countermand, response: object, status: str
+) -> None:
+    @compensable(undo=lambda _: response, undo_by="fenced_key", max_attempts=1)
+    def book(idempotency_key: str) -> None:
+        raise TimeoutError(idempotency_key)
+
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        book()
+
+    assert [step.compensation for step in raised.value.report.steps] == [status]
 
 
 def test_a_call_without_a_key_is_resent_if_its_tool_classifies_the_error_as_busy(sagas: Countermand) -> None:
