@@ -22,6 +22,7 @@ from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.ids import REQUEST
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import (
+    LASTING,
     UNFINISHED,
     CauseKind,
     CompensationStatus,
@@ -155,11 +156,13 @@ class SagaLedger:
         effects = [
             step for step in self.steps if step.tool.effect is not EffectKind.READ and not step.once_per.is_duplicate
         ]
-        if not effects:
+        # A saga that has only got earlier results needs a record, or "the last order" would be the one before it.
+        has_repeat = report.state in LASTING and any(step.was_done_before for step in self.steps)
+        if not effects and not has_repeat:
             return None
         # A ``once_per`` claim needs a record even without an effect, because the claim is deleted with the record.
         leaves_something = any(step.may_be_in_effect or step.once_per.claims for step in effects)
-        if report.state is SagaState.COMMITTED and not leaves_something:
+        if report.state is SagaState.COMMITTED and not leaves_something and not has_repeat:
             return None
 
         return ClosedSaga(

@@ -6,7 +6,7 @@ request to stop a saga can't reach a conversation, or the workflow that writes a
 
 from temporalio.client import Client
 
-from countermand.saga.history.runs import all_steps, describe_workflow
+from countermand.saga.history.runs import all_steps, describe_workflow, read_closed
 from countermand.saga.history.temporal_queries import SAGA_STATE, owner_in
 from countermand.saga.model.access import Ownership, Scope
 from countermand.saga.model.ids import BATCH, BATCH_TYPE, STARTED_BY, saga_id_of
@@ -28,6 +28,8 @@ async def ownership_of_saga(client: Client, saga_id: str) -> Ownership | None:
     if run is None or acts_for is None:
         # Temporal has deleted the history, or has no search attributes. The steps are in the record or the history.
         steps = await all_steps(client, saga_id)
+        if not steps and run is None and (record := await read_closed(client, saga_id)):
+            steps = record.repeated
         return Ownership.of(steps[0].call.principal, started_by=steps[0].call.started_by) if steps else None
 
     if SAGA_STATE not in run.typed_search_attributes and run.workflow_type != _RELAYED_TURN_TYPE:

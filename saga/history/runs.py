@@ -342,7 +342,7 @@ class ClosedSaga(FrozenModel):
     failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
     residuals: tuple[Residual, ...] = ()
     replacements: tuple[ReplacedCall, ...] = Field(default=(), exclude_if=not_)
-    steps: tuple[RecordedStep, ...] = Field(min_length=1)
+    steps: tuple[RecordedStep, ...] = Field(description="Empty only if some are ``repeated``.")
     started: datetime
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
     task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
@@ -357,7 +357,17 @@ class ClosedSaga(FrozenModel):
     @property
     def principal(self) -> Principal:
         """The principal on whose behalf the saga ran."""
-        return self.steps[0].call.principal
+        return self.first_call.principal
+
+    @property
+    def first_call(self) -> StepContext:
+        """The context of its first step, which names its execution and its users."""
+        return (self.steps or self.repeated)[0].call
+
+    @property
+    def only_repeats(self) -> bool:
+        """Whether it has got an earlier result through ``once_per``, and has no effect of its own."""
+        return bool(self.repeated) and not any(step.in_effect for step in self.steps)
 
 
 class ClosedSagaStore(Interceptor, ABC):

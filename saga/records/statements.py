@@ -135,7 +135,7 @@ def microseconds(time: datetime) -> int:
 
 
 def _execution_of(saga: ClosedSaga) -> str:
-    return saga.steps[0].call.execution
+    return saga.first_call.execution
 
 
 def _find_records(sagas: Sequence[ClosedSaga], connection: Connection) -> dict[str, _RecordColumns]:

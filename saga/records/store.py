@@ -38,6 +38,7 @@ from countermand.saga.model.default_timeouts import APPEND
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import BATCH_QUEUE, StepId
+from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.toolset import tools_of
 from countermand.saga.model.types import Principal
@@ -188,6 +189,14 @@ class SagaRecordStore(ClosedSagaStore):
                 return claims.read_claimant(action, envelope_of(client), connection)
 
         return await asyncio.to_thread(read)
+
+    async def original_of(self, client: Client, repeat: ClosedSaga) -> ClosedSaga | None:
+        """Return the saga that last did what another has repeated; None if there are several, or it has no record."""
+        actions = {lock for step in repeat.repeated for lock in step.call.locks if lock.startswith(ACTION)}
+        claimants = [await self.claimant(client, action) for action in actions]
+        sagas = {claimant and (claimant.saga_id, claimant.execution) for claimant in claimants}
+        only = sagas.pop() if len(sagas) == 1 else None
+        return await self.find(client, *only) if only else None
 
     async def claim(self, client: Client, action: str, key: StepId, *, replacing: StepId | None) -> bool:
         """Claim an action for the step ``key``, as a compare-and-swap.
@@ -401,7 +410,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
     """Build a closed saga's ``SagaRecordWrite``: its search terms, and its list item, body and claims in envelopes."""
     # An application runs its batches on a second queue. A search by its main queue has to find those sagas too.
     queue = saga.task_queue.removesuffix(BATCH_QUEUE)
-    starter = saga.steps[0].call.started_by or saga.principal
+    starter = saga.first_call.started_by or saga.principal
     labels = {
         "starter": starter.user or "",
         "thread": saga.thread,
@@ -409,7 +418,9 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
         "queue": queue,
         "request": saga.request,
     }
-    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client), labels=labels)
+    contents = contents_of(saga.id, saga.state, saga.steps or saga.repeated, tools_of(client), labels=labels)
+    if not saga.steps:
+        contents = contents.model_copy(update={"summary": f"Already done: {contents.summary}", "money": ()})
     item = SagaListItem(
         **contents.model_dump(),
         id=saga.id,
@@ -418,7 +429,7 @@ async def prepare(client: Client, saga: ClosedSaga) -> SagaRecordWrite:
         cause=saga.cause,
         started=saga.started,
     )
-    location_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.steps[0].call.execution)
+    location_columns = (saga.principal.tenant, saga.principal.user, saga.id, saga.first_call.execution)
     return SagaRecordWrite(
         saga,
         contents.terms,

@@ -46,6 +46,7 @@ from countermand.saga.revocation.selection import (
     read_page,
     resolved,
     selected_saga,
+    unfinished,
 )
 
 ProgressCallback = Callable[[RevocationJobStatus], None]
@@ -224,15 +225,15 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
     if not selection.last:
         await wait_for_records(client, selection)
     elif saga_id := await order_under_way(client, selection):
-        raise _unfinished(saga_id)
+        raise unfinished(saga_id)
 
     cursor = SelectionCursor()
     # The job reads the selection itself. One saga is read here to see that there is any, and to learn its task queue.
     newest = await read_page(client, selection, cursor, limit=1)
-    if newest.unfinished:
-        raise _unfinished(newest.unfinished)
+    while not newest.sagas and newest.next:
+        newest = await read_page(client, selection, newest.next, limit=1)
     if not newest.sagas:
-        raise NotRevocable(f"no committed saga is left to revoke ({selection})")
+        raise NotRevocable(newest.refusal or f"no committed saga is left to revoke ({selection})")
 
     owner = scope.user if isinstance(scope, Principal) else None
     status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)
@@ -240,13 +241,6 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
     # The job runs on the workers of the sagas' application, which have their tools.
     await client.start_workflow(RevocationJob.run, given, id=status.id, task_queue=newest.sagas[0].task_queue)
     return status.id
-
-
-def _unfinished(saga_id: str) -> NotRevocable:
-    return NotRevocable(
-        f"the order {saga_id} is still under way or needs attention, so nothing was undone: "
-        "wait for it, or name the order to undo"
-    )
 
 
 async def preview_revoke(

@@ -492,6 +492,6 @@ async def _check_not_reused(saga_id: str, execution: str) -> None:
         # Temporal no longer has the saga's history, but its record may remain.
         record = await read_closed(activity.client(), saga_id)
         if record:
-            newest = record.steps[0].call.execution
+            newest = record.first_call.execution
     if newest != execution:
         raise NotRevocable(f"a later saga has the id {saga_id!r} too")

@@ -85,7 +85,7 @@ async def _has_same_origin(client: Client, run: WorkflowExecution, selection: Se
 
 
 async def _is_ordering(client: Client, saga_id: str) -> bool:
-    """Whether a saga is unfinished, and has made a write or waits for an approval.
+    """Whether a saga is unfinished, and has made or repeated a write or waits for an approval.
 
     A saga with only reads does not count, because it may be the very turn in which the user asks for the undo.
     """
@@ -94,7 +94,7 @@ async def _is_ordering(client: Client, saga_id: str) -> bool:
         return False
     tools = await tools_for(client, saga_id)
     has_written = any(tools.named(step.tool).effect is not EffectKind.READ for step in saga.steps)
-    return has_written or bool(saga.approvals)
+    return has_written or bool(saga.repeated or saga.approvals)
 
 
 async def _unfinished_once_recorded(client: Client, selection: Selection) -> list[WorkflowExecution]:

@@ -150,12 +150,20 @@ class SelectedSaga(FrozenModel):
 class SelectionPage(FrozenModel):
     """Some chosen sagas. ``next`` is None after the last page.
 
-    With ``last``, the search ends at a saga that is being undone or needs attention. ``unfinished`` is then its id.
+    With ``last``, the search ends at an order that can't be chosen. ``refusal`` then says why.
     """
 
     sagas: tuple[SelectedSaga, ...]
     next: SelectionCursor | None
-    unfinished: str = ""
+    refusal: str = ""
+
+
+def unfinished(saga_id: str) -> NotRevocable:
+    """The error for a last order that has not ended well."""
+    return NotRevocable(
+        f"the order {saga_id} is still under way or needs attention, so nothing was undone: "
+        "wait for it, or name the order to undo"
+    )
 
 
 async def resolved(client: Client, selection: Selection, scope: Scope) -> Selection:
@@ -206,9 +214,13 @@ async def read_page(client: Client, selection: Selection, cursor: SelectionCurso
     for row in rows:
         last_read = row
         # The record may have been deleted since it was listed.
-        if record := await read_closed(client, row.saga, row.execution):
-            if selection.last and record.state in _UNRESOLVED:
-                return SelectionPage(sagas=(), next=None, unfinished=record.id)
+        record = await read_closed(client, row.saga, row.execution)
+        if record and selection.last:
+            try:
+                record = await _as_last_order(client, selection, record)
+            except NotRevocable as error:
+                return SelectionPage(sagas=(), next=None, refusal=str(error))
+        if record and not record.only_repeats:
             sagas.append(selected_saga(client, record))
             steps += len(record.steps)
         if steps >= _PAGE_STEPS:
@@ -218,6 +230,35 @@ async def read_page(client: Client, selection: Selection, cursor: SelectionCurso
     is_last_page = last_read is rows[-1] and len(rows) < limit
     next_page = None if is_last_page else SelectionCursor(ended=last_read.ended, saga=last_read.saga)
     return SelectionPage(sagas=tuple(sagas), next=next_page)
+
+
+async def _as_last_order(client: Client, selection: Selection, record: ClosedSaga) -> ClosedSaga | None:
+    """The order that a saga stands for: itself, or the one that it only repeats. None if that is undone.
+
+    Raises:
+        NotRevocable: That order is unfinished, or is not in the selection.
+    """
+    if record.state in LASTING and record.only_repeats:
+        record = await _selected_original(client, selection, record)
+    if record.state in _UNRESOLVED:
+        raise unfinished(record.id)
+    return record if record.state in LASTING else None
+
+
+async def _selected_original(client: Client, selection: Selection, repeat: ClosedSaga) -> ClosedSaga:
+    """The saga whose results a repeat has got. Raises ``NotRevocable`` unless it is in the selection."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    records = records_of(client)
+    if original := await records.original_of(client, repeat):
+        just_after = original.decided + datetime.resolution
+        page = await records.by_end(selection.scope, selection, just_after, "", states={*SagaState}, limit=_PAGE_SAGAS)
+        if any(row.execution == original.first_call.execution for row in page):
+            return original
+    # The original is not named, because it may be another user's.
+    raise NotRevocable(
+        f"{repeat.id} has only repeated what was done before, so nothing was undone: name the order to undo"
+    )
 
 
 def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
@@ -238,7 +279,7 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
 
     return SelectedSaga(
         id=record.id,
-        execution=record.steps[0].call.execution,
+        execution=record.first_call.execution,
         task_queue=record.task_queue,
         user=record.principal.user,
         summary=contents_of(record.id, record.state, record.steps, tools).summary,

@@ -6,13 +6,14 @@ takes a second.
 
 import math
 import re
+from collections.abc import Sequence
 from datetime import timedelta
 
 from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.history.restore_markers import AFTER_BACKUP
-from countermand.saga.history.runs import all_steps
+from countermand.saga.history.runs import all_steps, read_closed
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.reports import LASTING, UNFINISHED, Residual, SagaReport, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
@@ -21,7 +22,7 @@ from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, P
 from countermand.saga.policy.daily_limits import (
     reserve_limit,
 )
-from countermand.saga.recovery.saga_reader import read_state
+from countermand.saga.recovery.saga_reader import read_saga, read_state
 from countermand.saga.recovery.undo_saga import NotRevocable, revocable, revocation, tools_for
 from countermand.saga.revocation.client import revoke
 from countermand.tools.builtin.run_script import run_script
@@ -114,12 +115,49 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
         return args.saga_id if args.saga_id in earlier else None
 
     is_kept_open = turn["prefix"].endswith("s")
-    if is_kept_open and await _has_ordered(call.saga_id, before=call.step_no):
+    if is_kept_open and (
+        await _has_ordered(call.saga_id, call.step_no) or await _has_repeated(call.saga_id, call.step_no)
+    ):
         raise ToolRefused("the latest order is still open: call abort_transaction, or pass an earlier one's saga_id")
     for saga_id in earlier:
         if await _counts_as_order(saga_id, call):
             return saga_id
+        if await _has_repeated(saga_id):
+            original = await _original_of(saga_id, earlier, call)
+            if await _counts_as_order(original, call):
+                return original
     return None
+
+
+async def _has_repeated(saga_id: str, before: float = math.inf) -> bool:
+    """Whether a saga that is not undone has got an earlier result through ``once_per``, in a step below ``before``."""
+    client = activity.client()
+    saga = await read_closed(client, saga_id)
+    if saga is None and await read_state(client, saga_id) is not None:
+        # An open saga has no record, and that of a committed one may be late.
+        saga = await read_saga(client, saga_id)
+    if saga is None or saga.state not in {SagaState.OPEN, *LASTING}:
+        return False
+    return any(step.no < before for step in saga.repeated)
+
+
+async def _original_of(repeat_id: str, earlier: Sequence[str], call: StepContext) -> str:
+    """The saga among ``earlier`` whose results a repeat has got. Raises ``ToolRefused`` if there is none."""
+    from countermand.saga.records.store import records_of  # noqa: PLC0415 - SQLAlchemy would slow every import
+
+    client = activity.client()
+    repeat = await read_closed(client, repeat_id)
+    original = await records_of(client).original_of(client, repeat) if repeat else None
+    if original is not None and original.id in earlier:
+        return original.id
+    for saga_id in earlier:
+        # An earlier attempt of this step may have cancelled it, and somebody else may have ordered the same since.
+        existing = await revocation(client, saga_id)
+        if existing is not None and existing.by == call.step_id:
+            return saga_id
+    raise ToolRefused(
+        "the latest order only repeated what was done before, perhaps in another conversation: nothing was cancelled"
+    )
 
 
 async def _counts_as_order(saga_id: str, call: StepContext) -> bool:

@@ -224,7 +224,10 @@ class ChatTerminal:
         """Preview the undo of the conversation's last committed turn, and run it if the next line confirms it."""
         client = self._chat.client
         actor = f"operator:{local_user()}"
-        selection = Selection(thread=self._chat.session, last=True)
+        # A wrapped graph of another user or application may have a thread with the conversation's name.
+        selection = Selection(
+            thread=self._chat.session, started_by=local_user(), task_queue=self._chat.task_queue, last=True
+        )
         scope = TenantScope(tenant=self._chat.tenant)
         try:
             found = run_in(self._runner, preview_revoke(client, selection, actor=actor, scope=scope))

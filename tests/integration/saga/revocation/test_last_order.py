@@ -1,5 +1,6 @@
 """``last=True`` revokes the last order, or nothing."""
 
+import asyncio
 import uuid
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -24,6 +25,8 @@ from countermand import (
     irreversible,
 )
 from countermand.agents import revoke_transaction
+from countermand.agents.chat.client import ChatClient
+from countermand.cli.commands.chat.repl import ChatTerminal
 from countermand.operations import NotRevocable
 from tests.support.own_graphs import Desk, Obedient, chain, simulated_settings
 
@@ -108,3 +111,60 @@ def test_the_models_tool_does_not_reach_past_the_order_that_is_kept_open(desk: D
             chat.say(message)
 
         assert "flight" in desk.booked
+
+
+@pytest.mark.parametrize("by_model", [True, False], ids=["revoke_transaction", "last"])
+@pytest.mark.parametrize(
+    ("messages", "left"),
+    [
+        ("hotel flight hotel undo", ["car", "flight"]),
+        ("flight hotel hotel undo undo", ["car"]),
+        ("flight car undo", ["car", "flight"]),
+    ],
+    ids=["of this chat", "undone since", "of another chat"],
+)
+def test_a_repeat_stands_for_the_order_whose_result_it_got(
+    tmp_path: Path, messages: str, left: list[str], *, by_model: bool
+) -> None:
+    booked: list[str] = []
+
+    @compensable(undo=lambda call: booked.remove(call.result), once_per="{args.what}")
+    def book(what: str) -> str:
+        """Book something."""
+        booked.append(what)
+        return what
+
+    with Countermand(book, name=uuid.uuid4().hex, settings=simulated_settings(tmp_path)) as sagas:
+        agent: Any = create_agent(Obedient(script=()), [book, revoke_transaction])  # pyright: ignore[reportUnknownVariableType]
+        served = sagas.serve(agent, name="desk")
+        sagas.chat(served).say("book:car")
+        chat = sagas.chat(served)
+        for message in messages.split():
+            if message != "undo":
+                chat.say(f"book:{message}")
+            elif by_model:
+                chat.say("revoke_transaction:")
+            else:
+                with suppress(NotRevocable):
+                    preview = sagas.preview_revoke(Selection(thread=chat.session, last=True), by="ada")
+                    sagas.confirm_revoke(preview.id, by="ada", reason="undo that")
+
+        assert booked == left
+        # Without ``last``, a repeat is no order.
+        assert len(sagas.preview_revoke(Selection(tool="book"), by="ada").sagas) == len(left)
+
+
+def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk: Desk, tmp_path: Path) -> None:
+    name, settings = uuid.uuid4().hex, simulated_settings(tmp_path)
+    with Countermand(desk.book, name=name, settings=settings) as sagas, asyncio.Runner() as runner:
+        agent: Any = create_agent(Obedient(script=()), [desk.book])  # pyright: ignore[reportUnknownVariableType]
+        served = sagas.serve(agent, name="desk")
+        chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
+        terminal = ChatTerminal(runner, chat, None, settings=settings, yes=True, as_json=True)
+        terminal.say_all(["book:flight"])
+        bobs = sagas.wrap(agent, principal=Principal(user="bob"))
+        bobs.invoke({"messages": ["book:hotel"]}, {"configurable": {"thread_id": name}})
+
+        terminal.say_all(["/undo"])
+
+    assert desk.booked == ["hotel"]
