@@ -2,10 +2,12 @@
 
 import asyncio
 import dataclasses
+from collections import deque
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from functools import cache
-from typing import Any, get_type_hints
+from functools import lru_cache
+from typing import Any, NamedTuple, get_type_hints
 
 from temporalio.api.common.v1 import Payload
 from temporalio.api.enums.v1 import TimeoutType
@@ -31,12 +33,40 @@ _FAILURES = CONVERTER.failure_converter
 Activities = dict[str, Callable[..., Any]]
 
 
+class Disconnection(NamedTuple):
+    """A worker loses its connection to the server, for so many ``seconds``; or for good, because it is ``killed``."""
+
+    seconds: float = 0
+    killed: bool = False
+
+
+disconnection: ContextVar[asyncio.Future[Disconnection]] = ContextVar("disconnection")
+"""A tool sets its result to disconnect the worker that runs it."""
+
+
+class Workers:
+    """The activities of several workers, which take turns. Each remembers only its own unfinished attempts."""
+
+    def __init__(self, start: Callable[[], Activities], count: int) -> None:
+        self._start = start
+        self._connected = deque(start() for _ in range(count))
+
+    def take_turn(self) -> Activities:
+        """The worker for the next attempt."""
+        self._connected.rotate()
+        return self._connected[0]
+
+    def replace(self, worker: Activities) -> None:
+        """Give a worker's further tasks to a new one."""
+        self._connected = deque(self._start() if each is worker else each for each in self._connected)
+
+
 class UnreliableActivity(ScheduledActivity):
     """An activity whose attempts are delayed, and whose workers are lost, as the ``faults`` decide."""
 
-    def __init__(self, command: ScheduleActivity, activities: Activities, client: Client, faults: Faults) -> None:
+    def __init__(self, command: ScheduleActivity, workers: Workers, client: Client, faults: Faults) -> None:
         super().__init__(command)
-        self._function = activities[command.activity_type]
+        self._workers = workers
         self._client = client
         self._faults = faults
 
@@ -46,16 +76,21 @@ class UnreliableActivity(ScheduledActivity):
         if await self.is_cancelled_within(self._faults.delay()):
             return CANCELLED
         limit = self.command.start_to_close_timeout.ToTimedelta()
-        lost = self._faults.worker_lost()
+        # A local activity has no time limit here, and is lost only with its workflow task.
+        lost = bool(limit) and self._faults.worker_lost()
         given_up = False
+        worker = self._workers.take_turn()
+        loop = asyncio.get_running_loop()
+        disconnected: asyncio.Future[Disconnection] = loop.create_future()
+        disconnection.set(disconnected)
 
         def heartbeat() -> None:
             if given_up or (self.cancel_requested.is_set() and not lost):
-                asyncio.get_running_loop().call_soon(attempt.cancel)
+                loop.call_soon(attempt.cancel)
 
         attempt = Attempt(
             self._client,
-            self._function,
+            worker[self.command.activity_type],
             self.command.arguments,
             scheduled=self.scheduled,
             number=number,
@@ -64,13 +99,18 @@ class UnreliableActivity(ScheduledActivity):
         )
         reported = asyncio.create_task(self._report(attempt))
         contact = self._faults.within(0.2) if lost else limit.total_seconds()
-        await asyncio.wait([reported], timeout=contact)
+        await asyncio.wait([reported, disconnected], timeout=contact or None, return_when=asyncio.FIRST_COMPLETED)
         if reported.done():
             return reported.result()
-        if not lost:
+        if disconnected.done():
+            lost = True
+            self._workers.replace(worker)
+            seconds, killed = disconnected.result()
+            loop.call_later(seconds, attempt.ended.cancel if killed else attempt.cancel)
+        elif not lost:
             given_up = True
             return timed_out(TimeoutType.TIMEOUT_TYPE_START_TO_CLOSE)
-        if self._faults.killed():
+        elif self._faults.killed():
             attempt.ended.cancel()
         await asyncio.sleep(self.command.heartbeat_timeout.ToTimedelta().total_seconds())
         return timed_out(TimeoutType.TIMEOUT_TYPE_HEARTBEAT)
@@ -137,7 +177,7 @@ class Attempt:
         return ActivityResolution(completed=Success(result=_PAYLOADS.to_payload(result)))
 
 
-@cache
+@lru_cache(maxsize=256)
 def _argument_types(function: Callable[..., Any]) -> list[type]:
     return [hint for name, hint in get_type_hints(function).items() if name != "return"]
 

@@ -5,10 +5,8 @@ from collections.abc import Sequence
 from datetime import timedelta
 from random import Random
 
-from temporalio.api.common.v1 import Payload
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import (
-    Client,
     DescribeWorkflowInput,
     Interceptor,
     OutboundInterceptor,
@@ -18,8 +16,8 @@ from temporalio.service import RPCError, RPCStatusCode
 from typing_extensions import override
 
 from countermand import SagaReport
-from countermand.saga.execution.activities import activities_of
-from countermand.saga.execution.residuals_workflow import ResidualsReport
+from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
+from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
@@ -28,13 +26,12 @@ from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
 from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS, is_recoverable
 from tests.integration.simulation.worker import UnreliableCluster
-from tests.integration.simulation.workflow import replayed
 from tests.protocol.history import check_history
-from tests.support.plans import Plan, PlannedSaga
+from tests.support.plans import Plan
 from tests.support.sagas.invariants import Judge
 from tests.support.sagas.scripted_saga import Do, Script
 from tests.support.temporal.clock import VirtualTimeLoop
-from tests.support.temporal.workflow_run import Start, WorkflowRun
+from tests.support.temporal.workflow_run import WorkflowRun
 
 ENDS_WITHIN = 6 * 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
@@ -140,39 +137,22 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
 
 async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tuple[Judge, Sequence[HistoryEvent]]:
     providers.set(far_side := Providers(faults))
-    # It never connects: activities only read its settings.
-    client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER, interceptors=[_Offline()])
-
-    # Not shared between seeds: they remember unfinished attempts by step key, and all seeds use the same keys.
-    cluster = UnreliableCluster(activities_of(TOOLS.values()), client, faults)
-    saga = cluster.start(Start(_SAGA, PlannedSaga.__name__, CONVERTER.payload_converter.to_payloads([plan])))
-    saga.begin()
-    if cancelled_after is not None:
-        asyncio.get_running_loop().call_later(cancelled_after, saga.cancel)
-    async with asyncio.timeout(ENDS_WITHIN):
-        await saga.closed
-    report = CONVERTER.payload_converter.from_payload(_result_of(saga), SagaReport)
-    for residuals in saga.children.values():
-        report = await _settled(residuals, cluster)
-    await asyncio.sleep(ENDS_WITHIN)
+    cluster = UnreliableCluster(TOOLS, faults, interceptors=[_Offline()])
+    saga = cluster.start_saga(_SAGA, plan, cancelled_after=cancelled_after)
+    try:
+        await asyncio.sleep(ENDS_WITHIN)
+        report = returned_report(saga)
+        if cluster.find(f"{RESIDUALS}{_SAGA}"):
+            residuals = cluster.client.get_workflow_handle(f"{RESIDUALS}{_SAGA}")
+            report = (await residuals.query(ResidualsWorkflow.report)).saga
+    finally:
+        cluster.stop()
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
     return Judge(report, far_side.state(), TOOLS, unordered=frozenset(far_side.unordered)), saga.history.events
 
 
-def _result_of(closed: WorkflowRun) -> Payload:
-    (result,) = closed.closed.result().workflow_execution_completed_event_attributes.result.payloads
-    return result
-
-
-async def _settled(held: WorkflowRun, cluster: UnreliableCluster) -> SagaReport:
-    """Run the workflow of a saga's residuals, and return its report once they have ended or wait for an operator."""
-    held.begin()
-    await asyncio.wait([held.closed], timeout=ENDS_WITHIN)
-    cluster.stop()
-    if not held.is_open:
-        answer = _result_of(held)
-    else:
-        residuals = replayed(held.start.workflow_id, held.turns)
-        answer = residuals.query("countermand.report")
-        residuals.evict()
-    return CONVERTER.payload_converter.from_payload(answer, ResidualsReport).saga
+def returned_report(saga: WorkflowRun) -> SagaReport:
+    """The report that a saga's caller has got."""
+    assert not saga.is_open, "a saga never ends"
+    (result,) = saga.closed.result().workflow_execution_completed_event_attributes.result.payloads
+    return CONVERTER.payload_converter.from_payload(result, SagaReport)

@@ -1,55 +1,112 @@
-"""The surroundings of a simulated workflow: workers that may be lost before they complete a task."""
+"""The surroundings of simulated workflows: a namespace in virtual time, and workers that may be lost."""
 
 import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NoReturn, TypeVar
+from uuid import NAMESPACE_OID, uuid5
 
-from temporalio.bridge.proto.workflow_activation import WorkflowActivation
-from temporalio.bridge.proto.workflow_commands import ScheduleActivity
-from temporalio.client import Client
+from google.protobuf.message import Message
+from temporalio.bridge.proto.workflow_activation import WorkflowActivation, WorkflowActivationJob
+from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActivity
+from temporalio.client import Client, Interceptor
+from temporalio.service import ConnectConfig, ServiceClient
+from typing_extensions import override
 
-from tests.integration.simulation.attempts import Activities, UnreliableActivity
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.locks.service import RELEASE_LOCKS, REQUEST_LOCKS, SHARDS, LockService
+from countermand.saga.locks.table import LockTable
+from countermand.saga.model.default_timeouts import HOLD_LATE
+from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
+from countermand.saga.recovery.completion_delivery import hold_late_result
+from tests.integration.simulation.attempts import CONVERTER, Activities, UnreliableActivity, Workers
 from tests.integration.simulation.faults import Faults
-from tests.integration.simulation.workflow import RUN_ID, CachedWorkflow, replayed
+from tests.integration.simulation.workflow import CachedWorkflow, replayed
+from tests.support.plans import Plan, PlannedSaga
 from tests.support.temporal.activations import run_turns
 from tests.support.temporal.history import Turn, WorkflowTask
+from tests.support.temporal.namespace import Namespace, WorkflowService
 from tests.support.temporal.workflow_run import Start, WorkflowRun
 
+MessageT = TypeVar("MessageT", bound=Message)
 
-class UnreliableCluster:
-    """The ``Cluster`` of a saga and its residuals, which run one after the other.
 
-    The worker that has completed the last workflow task has the workflow in its memory.
+class UnreliableCluster(Namespace):
+    """Runs sagas, their residuals and the lock tables.
+
+    The worker that has completed a run's last workflow task has the workflow in its memory.
+
+    Args:
+        tools: What the workers serve.
+        faults: Decides how long messages take, and which workers are lost.
+        workers: How many take turns at the activities. None of them knows of the others' attempts.
+        interceptors: Those of their client.
     """
 
-    def __init__(self, activities: Activities, client: Client, faults: Faults) -> None:
-        self._activities = activities
-        self._client = client
+    def __init__(
+        self, tools: Toolset, faults: Faults, *, workers: int = 1, interceptors: Sequence[Interceptor] = ()
+    ) -> None:
+        super().__init__("default")
+        self.client = Client(
+            _Connection(self), data_converter=CONVERTER, interceptors=[ToolsetInterceptor(tools), *interceptors]
+        )
+        self._tools = tools
         self._faults = faults
+        self._workers = Workers(self._activities, workers)
         self._cached: dict[WorkflowRun, CachedWorkflow] = {}
 
-    def delay(self) -> float:
-        """Seconds that the next message takes."""
-        return self._faults.delay()
+    def _activities(self) -> Activities:
+        locks = _ServedLocks()
+        shared = {REQUEST_LOCKS: locks.request, RELEASE_LOCKS: locks.release, HOLD_LATE: hold_late_result}
+        return activities_of(self._tools.values()) | shared
 
-    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
-        """Make an activity from a command."""
-        assert not is_local, f"{run.start.workflow_id} has a local activity, whose faults are not simulated"
-        return UnreliableActivity(command, self._activities, self._client, self._faults)
-
-    def start(self, start: Start) -> WorkflowRun:
-        """Create a run. The simulation decides when it begins."""
-        return WorkflowRun(start, RUN_ID, self)
-
-    def find(self, workflow_id: str) -> WorkflowRun | None:
-        """No workflow of the simulation sends a message to another."""
-        raise NotImplementedError(workflow_id)
+    def start_saga(self, saga_id: str, plan: Plan, *, cancelled_after: float | None) -> WorkflowRun:
+        """Start the workflow of a plan."""
+        saga = self.start(
+            Start(saga_id, PlannedSaga.__name__, CONVERTER.payload_converter.to_payloads([plan]), "sagas")
+        )
+        assert saga is not None
+        if cancelled_after is not None:
+            asyncio.get_running_loop().call_later(cancelled_after, saga.cancel)
+        return saga
 
     def stop(self) -> None:
-        """Forget the workflows."""
+        """Forget the workflows. Raises the error of a workflow task that has failed, if any."""
         while self._cached:
             self._cached.popitem()[1].evict()
+        for runs in self.runs.values():
+            if not runs[-1].is_open:
+                runs[-1].closed.result()
 
+    @override
+    def delay(self) -> float:
+        return self._faults.delay()
+
+    @override
+    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
+        return UnreliableActivity(command, self._workers, self.client, self._faults)
+
+    @override
+    def start(self, start: Start) -> WorkflowRun | None:
+        if start.workflow_id in SHARDS and self.find(start.workflow_id) is None:
+            # As in a namespace that is in use, it need not search its earlier runs for a table.
+            start = replace(start, arguments=CONVERTER.payload_converter.to_payloads([LockTable(id="table")]))
+        return super().start(start)
+
+    @override
+    def new_run_id(self, workflow_id: str) -> str:
+        return str(uuid5(NAMESPACE_OID, f"{workflow_id}/{len(self.runs[workflow_id])}"))
+
+    @override
+    async def query(self, run: WorkflowRun, job: WorkflowActivationJob) -> QueryResult:
+        await run.until(lambda: run.is_up_to_date)
+        if run not in self._cached:
+            self._cached[run] = replayed(run, self._tools, run.turns)
+        activation = WorkflowActivation(jobs=[job], timestamp=run.turns[-1].activation.timestamp)
+        return self._cached[run].activate(activation).commands[0].respond_to_query
+
+    @override
     async def work(self, run: WorkflowRun, task: WorkflowTask) -> None:
-        """Run a workflow task."""
         workflow = self._load(run, task)
 
         async def activate(activation: WorkflowActivation) -> Turn:
@@ -62,7 +119,7 @@ class UnreliableCluster:
                 return
             # Its process was suspended. The server gives the task to another worker, and this one continues.
             await asyncio.sleep(self._faults.within(30))
-        if run.complete(task, turns, commands) and run.is_open:
+        if run.complete(task, turns, commands):
             self._cached[run] = workflow
         else:
             workflow.evict()
@@ -73,4 +130,37 @@ class UnreliableCluster:
             return cached
         if cached is not None:
             cached.evict()
-        return replayed(run.start.workflow_id, task.earlier)
+        return replayed(run, self._tools, task.earlier)
+
+
+class _ServedLocks(LockService):
+    """Starts no worker for the lock workflows, since the cluster runs them."""
+
+    @override
+    def _ensure_worker(self, client: Client) -> Client:
+        return client
+
+
+class _Connection(ServiceClient):
+    """Passes a client's requests to a namespace on the same event loop."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        super().__init__(ConnectConfig("simulated"))
+        self._service = WorkflowService(namespace)
+
+    @override
+    async def _rpc_call(self, rpc: str, req: Message, resp_type: type[MessageT], **_options: Any) -> MessageT:
+        return resp_type(**await getattr(self._service, rpc)(req))
+
+    @property
+    @override
+    def worker_service_client(self) -> NoReturn:
+        raise NotImplementedError
+
+    @override
+    def update_rpc_metadata(self, metadata: object) -> None:
+        raise NotImplementedError
+
+    @override
+    def update_api_key(self, api_key: str | None) -> None:
+        raise NotImplementedError

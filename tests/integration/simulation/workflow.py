@@ -1,4 +1,4 @@
-"""A workflow in the memory of a worker: the real code of a plan or its residuals, driven by hand-made activations.
+"""A workflow in the memory of a worker: its real code, driven by hand-made activations.
 
 Temporal's SDK splits its worker: a core in Rust talks to the server, and calls Python with an activation, which is
 answered with commands. This takes the core's place. The messages between the two are not public API; the version is
@@ -7,12 +7,11 @@ pinned, and only tests use them.
 
 import asyncio
 from collections.abc import Sequence
-from datetime import timedelta
+from datetime import UTC, timedelta
 
 from temporalio import workflow
-from temporalio.api.common.v1 import Payload, Payloads
+from temporalio.api.common.v1 import Payloads
 from temporalio.bridge.proto.workflow_activation import (
-    QueryWorkflow,
     RemoveFromCache,
     WorkflowActivation,
     WorkflowActivationJob,
@@ -22,37 +21,38 @@ from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
-from countermand.saga.model.ids import RESIDUALS
+from countermand.saga.locks.service import LocksWorkflow
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.recovery.retry_activity import RetryActivity
 from tests.integration.simulation.attempts import CONVERTER
-from tests.integration.simulation.tools import TOOLS
 from tests.support.plans import PlannedSaga
-from tests.support.temporal.clock import now
 from tests.support.temporal.history import Turn
+from tests.support.temporal.workflow_run import WorkflowRun
 
-RUN_ID = "run-0123abcd"
+_WORKFLOWS = {each.__name__: each for each in (PlannedSaga, ResidualsWorkflow, LocksWorkflow, RetryActivity)}
 
 
 class CachedWorkflow:
     """An instance of the workflow, with its local variables and tasks."""
 
-    def __init__(self, workflow_id: str) -> None:
-        started = now()
-        definition = ResidualsWorkflow if workflow_id.startswith(RESIDUALS) else PlannedSaga
+    def __init__(self, run: WorkflowRun, tools: Toolset) -> None:
+        started = run.history.events[0].event_time.ToDatetime(UTC)
+        definition = _WORKFLOWS[run.start.workflow_type]
         info = workflow.Info(
             attempt=1,
             continued_run_id=None,
             cron_schedule=None,
             execution_timeout=None,
-            first_execution_run_id=RUN_ID,
+            first_execution_run_id=run.first_run_id,
             headers={},
             namespace="default",
-            original_execution_run_id=RUN_ID,
+            original_execution_run_id=run.id,
             parent=None,
             root=None,
             priority=Priority.default,
             raw_memo={},
             retry_policy=None,
-            run_id=RUN_ID,
+            run_id=run.id,
             run_timeout=None,
             search_attributes={},
             start_time=started,
@@ -60,7 +60,7 @@ class CachedWorkflow:
             task_queue="sagas",
             task_timeout=timedelta(seconds=10),
             typed_search_attributes=TypedSearchAttributes([]),
-            workflow_id=workflow_id,
+            workflow_id=run.start.workflow_id,
             workflow_type=definition.__name__,
         )
         self._instance = UnsandboxedWorkflowRunner().create_instance(
@@ -70,10 +70,11 @@ class CachedWorkflow:
                 interceptor_classes=(),
                 defn=workflow._Definition.must_from_class(definition),
                 info=info,
-                randomness_seed=0,
+                randomness_seed=int(run.id[-8:], 16),
                 extern_functions={
                     "__temporal_get_metric_meter": lambda: MetricMeter.noop,
-                    "__countermand_tools": lambda: TOOLS,
+                    "__temporal_assert_local_activity_valid": id,
+                    "__countermand_tools": lambda: tools,
                 },
                 disable_eager_activity_execution=True,
                 worker_level_failure_exception_types=(),
@@ -98,19 +99,14 @@ class CachedWorkflow:
             raise AssertionError(f"the workflow task failed: {completion.failed.failure}")
         return Turn(activation, completion.successful.commands)
 
-    def query(self, name: str) -> Payload:
-        """The answer to a query."""
-        job = WorkflowActivationJob(query_workflow=QueryWorkflow(query_id=name, query_type=name))
-        return self.activate(WorkflowActivation(jobs=[job])).commands[0].respond_to_query.succeeded.response
-
     def evict(self) -> None:
         """End the instance's tasks, as a worker does that forgets the workflow."""
         self.activate(WorkflowActivation(jobs=[WorkflowActivationJob(remove_from_cache=RemoveFromCache())]))
 
 
-def replayed(workflow_id: str, turns: Sequence[Turn]) -> CachedWorkflow:
+def replayed(run: WorkflowRun, tools: Toolset, turns: Sequence[Turn]) -> CachedWorkflow:
     """The workflow after these turns, rebuilt from its history. It must answer with the same commands again."""
-    made = CachedWorkflow(workflow_id)
+    made = CachedWorkflow(run, tools)
     for turn in turns:
         again = made.activate(turn.for_replay()).commands
         assert list(again) == list(turn.commands), f"a replay differs:\n{turn.commands}\n---\n{again}"

@@ -22,11 +22,13 @@ from temporalio.api.errordetails.v1 import MultiOperationExecutionFailure, Workf
 from temporalio.api.workflowservice import v1 as api
 from temporalio.bridge.proto.activity_result import ActivityResolution
 from temporalio.bridge.proto.activity_result import Failure as Failed
-from temporalio.bridge.proto.workflow_commands import ScheduleActivity
+from temporalio.bridge.proto.workflow_activation import WorkflowActivationJob
+from temporalio.bridge.proto.workflow_commands import QueryResult, ScheduleActivity
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from tests.support.temporal.activities import ScheduledActivity
 from tests.support.temporal.history import WorkflowTask
 from tests.support.temporal.workers import PolledActivity, TaskFailed, TaskQueues
 from tests.support.temporal.workflow_run import Start, Update, WorkflowRun, job_of
@@ -55,7 +57,7 @@ class Namespace:
         """No time."""
         return 0.0
 
-    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> PolledActivity:
+    def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> ScheduledActivity:
         """Make an activity from a command."""
         return PolledActivity(command, run, self.queues, is_local=is_local)
 
@@ -63,11 +65,19 @@ class Namespace:
         """Run a workflow task at a worker."""
         await self.queues.work(run, task)
 
+    async def query(self, run: WorkflowRun, job: WorkflowActivationJob) -> QueryResult:
+        """Let a worker answer a query."""
+        return await self.queues.query(run, job)
+
+    def new_run_id(self, _workflow_id: str, /) -> str:
+        """The id for the next run of a workflow."""
+        return str(uuid.uuid4())
+
     def start(self, start: Start) -> WorkflowRun | None:
         """Start a run; None if its workflow's id is taken."""
         if (last := self.find(start.workflow_id)) and not _may_follow(last, start.reuse_policy):
             return None
-        run = WorkflowRun(start, str(uuid.uuid4()), self)
+        run = WorkflowRun(start, self.new_run_id(start.workflow_id), self)
         self.runs[start.workflow_id].append(run)
         run.begin()
         return run
@@ -181,7 +191,7 @@ class WorkflowService:
         query = request.query
         job = job_of("query_workflow", query_id="1", query_type=query.query_type, arguments=query.query_args.payloads)
         try:
-            result = await self._namespace.queues.query(run, job)
+            result = await self._namespace.query(run, job)
         except TaskFailed as error:
             _fail(RPCStatusCode.INVALID_ARGUMENT, str(error))
         if result.HasField("failed"):
