@@ -25,6 +25,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
+from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
@@ -118,6 +119,7 @@ class _Reader:
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._with_known_part: set[int] = set()
+        self._keys_of_parts: set[str] = set()
         self._continued: set[int] = set()
         self._with_stray_attempt: set[int] = set()
         self._check_failed = False
@@ -166,6 +168,7 @@ class _Reader:
             given = await decode(self._converter, task.input, StepInput)
             note = self._with_stray_attempt.add if given.repeated or given.if_lost else self._with_stray_attempt.discard
             note(given.call.step_no - 1)
+            self._keys_of_parts.add(undo_key_of(given.call.step_key, f":part:{given.call.attempt}"))
         if event.event_id in self._continued:
             self._continue_call(event)
         else:
@@ -209,11 +212,9 @@ class _Reader:
         task = event.activity_task_scheduled_event_attributes
         if (step := STEP_ID.match(task.activity_id)) is not None:
             no = int(step["no"]) - 1
-            if step["undo"] and no in self._with_known_part:
-                given = await decode(self._converter, task.input, UndoInput)
-                if given.result is not None or (given.left_out and given.left_out.result):
-                    # It belongs to the call, whose outcome stays unknown.
-                    return
+            if step["undo"] and self._undoes_part(no, await decode(self._converter, task.input, UndoInput)):
+                # It belongs to the call, whose outcome stays unknown.
+                return
             if step["check"]:
                 # A second check has no place in the order of undos.
                 self._activities[event.event_id] = ("check", no)
@@ -227,6 +228,11 @@ class _Reader:
         elif task.activity_type.name.endswith(_PROBE):
             given = await decode(self._converter, task.input, StepInput)
             self._activities[event.event_id] = ("probe", given.call.step_no - 1)
+
+    def _undoes_part(self, no: int, undo: UndoInput) -> bool:
+        """Whether an undo removes only the part of an effect that the call has named, or that precedes a resend."""
+        has_result = undo.result is not None or bool(undo.left_out and undo.left_out.result)
+        return (has_result and no in self._with_known_part) or undo.call.key in self._keys_of_parts
 
     async def _close(self, event: HistoryEvent) -> None:
         what, no = self._activities.get(scheduled_event_id(event), ("", 0))
@@ -248,7 +254,8 @@ class _Reader:
                 self._check_failed |= not success
             case "undo":
                 await self._close_undo(no, event, success=success)
-            case "probe" if success:
+            # A step may be stopped after the probe for its baseline, and so have no call.
+            case "probe" if success and no in self.effects:
                 answer = (await decode(self._converter, done.result, ProbeOutput)).answer
                 if answer is not ProbeAnswer.UNKNOWN:
                     self._trace.probed(no, landed=answer is ProbeAnswer.LANDED)

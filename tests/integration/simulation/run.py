@@ -17,9 +17,10 @@ from typing_extensions import override
 
 from countermand import SagaReport
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
+from countermand.saga.model.default_timeouts import LANDS_WITHIN
 from countermand.saga.model.ids import RESIDUALS
 from countermand.saga.model.reports import CompensationStatus, Residual, ResidualStatus, SagaState
-from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, SagaOptions
+from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, RETRANSMISSION_TIME, SagaOptions
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.faults import TRANSIENT, Faults
 from tests.integration.simulation.plans import random_plan
@@ -103,8 +104,11 @@ def _with_transient_faults(draw: Random) -> SagaReport:
 
 
 def recovering_for(timeout: timedelta, plan: Plan) -> Plan:
-    """The plan with this recovery deadline."""
-    return plan.model_copy(update={"options": SagaOptions(recovery_timeout=timeout)})
+    """The plan with this recovery deadline. Only the network to a gateway retransmits requests."""
+    has_gateway = any(TOOLS[step.tool].lands_within == LANDS_WITHIN for group in plan.groups() for step in group)
+    retransmission = RETRANSMISSION_TIME if has_gateway else timedelta()
+    options = SagaOptions(recovery_timeout=timeout, retransmission_time=retransmission)
+    return plan.model_copy(update={"options": options})
 
 
 def run(plan: Plan, faults: Faults, *, cancelled_after: float | None) -> SagaReport:

@@ -9,12 +9,12 @@ from pydantic import BaseModel, JsonValue
 from typing_extensions import override
 
 from countermand import Call, ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
-from countermand.saga.model.default_timeouts import LATE_WINDOW
+from countermand.saga.model.default_timeouts import LANDS_WITHIN, VISIBLE_WITHIN
 from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import EffectKind, FrozenModel, ObjectSnapshot
+from countermand.saga.model.types import RETRANSMISSION_TIME, EffectKind, FrozenModel, ObjectSnapshot
 from countermand.tools import ProbeAnswer
 from countermand.tools.adapters.saga_tool import content_of
 from countermand.tools.classifier import OutcomeClassifier
@@ -60,7 +60,7 @@ def _tool(
     timeout = timedelta(seconds=20 if slow else 10)
     # A late call can't be rejected there, so it must arrive before its attempt has timed out for certain.
     latest = timeout.total_seconds() if not fenced or effect is EffectKind.IRREVERSIBLE else 60.0
-    latest_call = LATE_WINDOW.total_seconds() - STALE_FOR if gateway else latest
+    latest_call = (RETRANSMISSION_TIME + LANDS_WITHIN).total_seconds() if gateway else latest
 
     async def forward(call: StepContext, _args: Given) -> Made:
         provider = providers.get()
@@ -116,7 +116,8 @@ def _tool(
         declared_timeout=timeout,
         idempotent=keyed,
         rejects_late_calls=keyed and fenced,
-        late_calls_within=None if gateway else timedelta(seconds=latest + STALE_FOR),
+        lands_within=LANDS_WITHIN if gateway else timedelta(seconds=latest),
+        visible_within=VISIBLE_WITHIN if gateway else timedelta(seconds=STALE_FOR),
     )
 
 
@@ -256,7 +257,7 @@ TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY, PAGE, TEXT)
 def is_recoverable(tool: ToolSpec) -> bool:
     """Whether a call of a tool can be resolved after any transient fault. A pending call may fail by itself."""
     is_pending = tool in PENDING or tool.name == "sim_post"
-    return not is_pending and (tool.repeatable or tool.may_resend_after_probe)
+    return not is_pending and (tool.repeatable or tool.probe is not None)
 
 
 def kind_of(name: str) -> str:
