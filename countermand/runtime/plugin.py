@@ -37,7 +37,7 @@ from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals_workflow import ResidualsWorkflow
 from countermand.saga.history.temporal_queries import StoredData
-from countermand.saga.idempotency.once_per import find_action
+from countermand.saga.idempotency.once_per import ActionFinder
 from countermand.saga.locks.service import LockService, LocksWorkflow
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor
 from countermand.saga.notifications import Notifier
@@ -181,7 +181,7 @@ class CountermandPlugin(SimplePlugin):
                 steps_of_all_runs,
                 newest_run,
                 find_earlier_saga,
-                find_action,
+                ActionFinder(self.pipeline).find,
                 self._locks.request,
                 self._locks.release,
                 hold_late_result,

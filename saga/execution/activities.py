@@ -45,7 +45,7 @@ from countermand.saga.execution.undo_verification import (
     verified_undo,
     verify_restore,
 )
-from countermand.saga.history.runs import StepPayloads, load_payloads, read_closed, read_closed_since
+from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
     CONFLICT,
@@ -83,6 +83,7 @@ from countermand.saga.model.errors import (
     UndoConflict,
 )
 from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
@@ -108,6 +109,7 @@ from countermand.saga.model.types import (
 from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of
 from countermand.saga.pipeline.inner_calls import OuterCall
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
+from countermand.saga.records.claimants import is_superseded
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 _LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
@@ -374,6 +376,8 @@ async def _undo_step(
     async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
         await check_environment(step.call)
         await _check_not_restored(step.call)
+        if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
+            return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
 
         stored = StepPayloads(step.args, step.result, step.snapshot)
         if step.left_out is not None:
@@ -402,6 +406,12 @@ async def _undo_step(
             return UndoOutput(effective=False, evidence="verified")
         output = await verified_undo(tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck)
     return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _is_revoked(call: StepContext) -> bool:
+    """Whether the running undo belongs to a revocation, or to its residuals."""
+    is_rollback = activity.info().workflow_id == call.saga_id
+    return not is_rollback and await describe_workflow(activity.client(), f"{REVOKE}{call.saga_id}") is not None
 
 
 async def _check_not_restored(call: StepContext) -> None:
@@ -509,7 +519,7 @@ def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     async def preview(given: PreviewInput) -> UndoPreview:
         async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, CALL_TIMEOUT)):
             step = await _committed_step(given)
-            if not step.in_effect:
+            if not step.in_effect or await is_superseded(activity.client(), step.call):
                 return UndoPreview(is_gone=True)
 
             await check_environment(step.call)
@@ -523,6 +533,24 @@ def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             return UndoPreview(has_looked=is_found is not None, is_gone=is_found is False)
 
     return preview
+
+
+async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPipeline) -> bool:
+    """Whether a tool's ``read`` or its probe misses a finished call's effect. Raises if one of them fails."""
+    snapshot = step.snapshot
+    was_read = snapshot is not None and snapshot.has_after
+    changed_nothing = snapshot is not None and was_read and snapshot.before == snapshot.after
+    if step.result is None or (tool.probe is None and not was_read) or (tool.is_restorable and changed_nothing):
+        return False
+    async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT)):
+        await check_environment(step.call)
+        call = step.call.model_copy(update={"snapshot": snapshot})
+        args = recorded_args(tool, step.args)
+        # "Not found" counts only if ``read`` has found the object before. An update's probe is its ``read``.
+        creation = tool.tracking if was_read and not tool.is_restorable else None
+        if creation and await creation.after(call, args, recorded_result(tool, step.result)) is None:
+            return True
+        return await finds_effect(tool, call, args) is False
 
 
 async def _committed_step(given: PreviewInput) -> RecordedStep:

@@ -24,6 +24,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, FailureError, is_cancelled_exception
 
 from countermand.saga.audit.entries import digest
+from countermand.saga.execution.activity_scheduling import despite_outage
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.locks.service import LOCK_RESPONSE, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
 from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse
@@ -327,15 +328,18 @@ async def _release(shard: str, release: LockRelease) -> None:
 
 
 async def find_once_per_status(
-    tool: ToolSpec, args: JsonObject, principal: Principal, steps: Sequence[SagaStep]
+    tool: ToolSpec, args: JsonObject, principal: Principal, steps: Sequence[SagaStep], recovery_timeout: timedelta
 ) -> OncePerStatus:
     """Look up the state of a call's ``once_per`` action, without locking it. Raises ``ToolRefused`` on failure."""
-    earlier = await _look_up_action(tool, args, principal)
+    earlier = await _look_up_action(_lookup_of(tool, args, principal, steps), recovery_timeout)
+    for step in steps:
+        if _id_of(step) == earlier.gone:
+            step.once_per.mark_gone()
     # This saga's own steps are more recent than any record of them.
     return _among_own_steps(steps, earlier.name) or earlier
 
 
-async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep]) -> None:
+async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep], recovery_timeout: timedelta) -> None:
     """Claim a step's ``once_per`` action, or give the step the earlier call's result. The step must hold its lock.
 
     Raises:
@@ -344,8 +348,9 @@ async def claim_or_repeat(step: SagaStep, steps: Sequence[SagaStep]) -> None:
     earlier = _among_own_steps(steps, step.once_per.action, before=step.no)
     if earlier is None:
         step.once_per.claim_unless_duplicate()
-        claim = StepId(step.call.saga_id, step.call.execution, step.no) if step.once_per.claims else None
-        earlier = await _look_up_action(step.tool, step.args, step.call.principal, claim)
+        claim = _id_of(step) if step.once_per.claims else None
+        lookup = _lookup_of(step.tool, step.args, step.call.principal, steps, claim)
+        earlier = await _look_up_action(lookup, recovery_timeout)
 
     same = f"a call with the same {', '.join(arguments_in(step.tool.once_per)) or 'user'}"
     if earlier.state == "done":
@@ -368,7 +373,7 @@ def _among_own_steps(steps: Sequence[SagaStep], name: str, before: int | None = 
     """
     for step in steps:
         # A step that has only reused a result has no claim, and one that was refused or undone has freed the action.
-        if step.once_per.action != name or not step.once_per.claims or step.leaves_no_effect:
+        if step.once_per.action != name or not step.once_per.claims or step.leaves_no_effect or step.once_per.is_gone:
             continue
         is_done = step.forward.outcome is CallOutcome.DONE and step.undo.status is CompensationStatus.NONE
         is_earlier = before is None or step.no < before
@@ -386,25 +391,48 @@ def _digest_of_action(tool: ToolSpec, args: JsonObject, principal: Principal) ->
     return digest(json.dumps(action_values(tool.once_per, args, principal)))
 
 
-async def _look_up_action(
-    tool: ToolSpec, args: JsonObject, principal: Principal, claim: StepId | None = None
-) -> OncePerStatus:
-    """Look up an action in the records of all sagas. With ``claim``, also claim it for that step if it is free."""
+def _id_of(step: SagaStep) -> StepId:
+    return StepId(step.call.saga_id, step.call.execution, step.no)
+
+
+def _lookup_of(
+    tool: ToolSpec, args: JsonObject, principal: Principal, steps: Sequence[SagaStep], claim: StepId | None = None
+) -> OncePerLookup:
+    """The lookup of a call's action. With ``claim``, it also claims the action for that step if it is free."""
+    values = _digest_of_action(tool, args, principal)
+    claimants = [step for step in steps if step.once_per.claims and step.tool.first_name == tool.first_name]
+    equal = [step for step in claimants if _digest_of_action(step.tool, step.args, principal) == values]
+    return OncePerLookup(
+        tool=tool.first_name,
+        tenant=principal.tenant,
+        user=principal.user,
+        values=values,
+        claim=claim,
+        finished=tuple(_id_of(step) for step in equal if step.is_finished),
+    )
+
+
+async def _look_up_action(lookup: OncePerLookup, recovery_timeout: timedelta) -> OncePerStatus:
+    """Look up an action in the records of all sagas, and wait for as long as its effect may only be hidden."""
     find = partial(
         workflow.execute_activity,
         FIND_ACTION,
-        OncePerLookup(
-            tool=tool.first_name, tenant=principal.tenant, values=_digest_of_action(tool, args, principal), claim=claim
-        ),
+        lookup,
         result_type=OncePerStatus,
-        summary=f"was {tool.name} done before?",
+        summary=f"was {lookup.tool} done before?",
         start_to_close_timeout=timedelta(minutes=1),
         retry_policy=_FIND_RETRIES,
     )
     try:
-        return await despite_late_heartbeats(find)
+        while True:
+            status: OncePerStatus = await despite_outage(partial(despite_late_heartbeats, find), recovery_timeout)
+            if status.look_again_in is None:
+                return status
+            await workflow.sleep(status.look_again_in, summary="the earlier effect may be hidden")
     except ActivityError as error:
         if is_cancelled_exception(error):
             raise asyncio.CancelledError from error
         # The error's own text is left out, because it may name another user's saga.
-        raise ToolRefused("not run, because the record of earlier calls is not available") from error
+        raise ToolRefused(
+            "not run, because the record of earlier calls, or their provider, is not available"
+        ) from error

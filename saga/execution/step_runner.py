@@ -98,7 +98,7 @@ class StepRunner:
                     [step], self._ledger.options.lock_timeout, used=step.client_options.waited_for_locks
                 )
                 if step.once_per.action:
-                    await claim_or_repeat(step, self._ledger.steps)
+                    await claim_or_repeat(step, self._ledger.steps, self._ledger.options.recovery_time)
                 if step.tool.probes_by_values and step.forward.outcome is None and too_large(step) is None:
                     await take_baseline(self._ledger, step)
             except ToolRefused as refusal:

@@ -83,15 +83,21 @@ class OncePerState:
         action: The action's name; empty if the tool has no ``once_per``.
         claims: The step tried to claim the action.
         is_duplicate: The action was done before, so the call is never made: it has no effect, and is no pivot.
+        is_gone: A later call has found that the step's effect no longer exists.
     """
 
     action: str = ""
     claims: bool = False
     is_duplicate: bool = False
+    is_gone: bool = False
 
     def claim_unless_duplicate(self) -> None:
         """Record the attempt to claim the action. The policy skips a known duplicate, so that must never run."""
         self.claims = not self.is_duplicate
+
+    def mark_gone(self) -> None:
+        """Record that the step's result must not be reused."""
+        self.is_gone = True
 
     def mark_duplicate(self) -> None:
         """Record that an earlier call did the action."""

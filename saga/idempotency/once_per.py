@@ -9,68 +9,138 @@ before a refund. The copy still points to the refund's step, so a second refund 
 
 An action is ``free`` if it may be done, ``done`` if its effect stays, ``undecided`` while its call may yet be undone,
 and ``in_doubt`` if its saga has ended without a known result for the call.
+
+An effect can also end outside its saga, as when a guest cancels. So a tool with a probe or a ``read`` looks for the
+effect before its result is reused. If the effect is gone, the action is free.
 """
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
-from temporalio.common import WorkflowIDConflictPolicy
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activities import heartbeats, is_effect_gone
 from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.history.temporal_queries import SAGA_STATE, StoredData, if_found, read_start_input
+from countermand.saga.history.temporal_queries import SAGA_STATE
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import BATCH_QUEUE, RESIDUALS, StepId
-from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStatus
+from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStateName, OncePerStatus
 from countermand.saga.model.reports import LASTING, CompensationStatus, SagaReport, StepReport
+from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome
+from countermand.saga.pipeline.pipeline import AttemptPipeline
+from countermand.saga.records.claimants import read_copy, write_copy
 from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.recovery.saga_reader import read_report, read_residuals, workflows_of
-
-_COPY = "claim/"
-"""The prefix of the id of the workflow that keeps the copy of a claim."""
 
 _PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
 """Seconds between checks of a saga that has released the lock, and is about to close."""
 
 
-@activity.defn(name=FIND_ACTION)
-async def find_action(action: OncePerLookup) -> OncePerStatus:
-    """Return the state of a ``once_per`` action. If it is free, record the action's ``claim``, if there is one."""
-    client = activity.client()
-    records = closed_sagas_of(client)
-    if not isinstance(records, SagaRecordStore):
-        raise ApplicationError(
-            "once_per needs the audit log's database: pass audit= to CountermandPlugin", non_retryable=True
-        )
-    name = _name_of(action, client.namespace)
-    pauses = list(_PAUSES)
-    async with heartbeats():
-        while True:
-            stored = await records.claimant(client, name)
-            earlier = await _state_of(client, records, name, stored, own=action.claim)
-            if action.claim is None:
-                # The guard only reads the state, before the call is a step and holds the action's lock.
-                return earlier
+@dataclass(frozen=True)
+class _Recorded:
+    """An action's state by its saga's account. If it is ``done``, its ``step`` had its effect by the time ``ended``."""
 
-            if earlier.state == "undecided" and pauses:
-                # The asking step holds the action's lock, so the earlier saga has released it, and is about to close.
-                await asyncio.sleep(pauses.pop(0))
-                continue
-            if earlier.state != "free":
-                return earlier
+    state: OncePerStateName
+    step: RecordedStep | None = None
+    ended: datetime | None = None
 
-            # This fails if the stored claim has changed since it was read. The next round then looks again.
-            has_claimed = await records.claim(client, name, action.claim, replacing=stored)
-            if has_claimed:
-                await _write_copy(client, name, action.claim)
-                return earlier
+
+class ActionFinder:
+    """The activity that looks up actions. It runs probes and reads through its worker's pipeline."""
+
+    def __init__(self, pipeline: AttemptPipeline) -> None:
+        self._pipeline = pipeline
+
+    @activity.defn(name=FIND_ACTION)
+    async def find(self, action: OncePerLookup) -> OncePerStatus:
+        """Return the state of a ``once_per`` action. If it is free, record the action's ``claim``, if there is one."""
+        client = activity.client()
+        records = closed_sagas_of(client)
+        if not isinstance(records, SagaRecordStore):
+            raise ApplicationError(
+                "once_per needs the audit log's database: pass audit= to CountermandPlugin", non_retryable=True
+            )
+        name = _name_of(action, client.namespace)
+        pauses = list(_PAUSES)
+        async with heartbeats():
+            while True:
+                stored = await records.claimant(client, name)
+                earlier = await self._state_of(action, name, records, stored)
+                if action.claim is None:
+                    # The guard only reads the state, before the call is a step and holds the action's lock.
+                    return earlier
+
+                if earlier.state == "undecided" and pauses and earlier.look_again_in is None:
+                    # The asking step holds the lock, so the earlier saga has released it, and is about to close.
+                    await asyncio.sleep(pauses.pop(0))
+                    continue
+                if earlier.state != "free":
+                    return earlier
+
+                # This fails if the stored claim has changed since it was read. The next round then looks again.
+                has_claimed = await records.claim(client, name, action.claim, replacing=stored)
+                if has_claimed:
+                    await write_copy(client, name, action.claim)
+                    return earlier
+
+    async def _state_of(
+        self, action: OncePerLookup, name: str, records: SagaRecordStore, stored: StepId | None
+    ) -> OncePerStatus:
+        """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise.
+
+        An earlier attempt of this activity may have stored the claim of the step that asks, which blocks nothing.
+        """
+        client = activity.client()
+        earlier = OncePerStatus(name=name, state="free")
+        if stored is not None and stored != action.claim:
+            earlier = await self._state_after(action, name, records, stored)
+        if earlier.state != "free":
+            return earlier
+
+        copied = await read_copy(client, name)
+        if copied is None or copied in {stored, action.claim}:
+            return earlier
+        earlier = await self._state_after(action, name, records, copied)
+        if earlier.state != "free":
+            # The database has lost this claim, and has to keep it for longer than Temporal does.
+            await records.claim(client, name, copied, replacing=stored)
+        return earlier
+
+    async def _state_after(
+        self, action: OncePerLookup, name: str, records: SagaRecordStore, claimant: StepId
+    ) -> OncePerStatus:
+        """Return the state in which a step has left the action. Raises if the look for its effect fails."""
+        client = activity.client()
+        is_own = claimant in action.finished
+        if is_own:
+            own = _claiming_step(await all_steps(client, claimant.saga_id, claimant.execution), claimant, name)
+            recorded = _ended_with(own) if own else _Recorded("undecided")
+        else:
+            recorded = await _left_by(client, records, claimant, name)
+        step = recorded.step
+        if step is None:
+            return OncePerStatus(name=name, state=recorded.state)
+
+        done = OncePerStatus(name=name, state="done", result=step.result)
+        tool = served_tools().find(step.tool)
+        # A tool that was made for one request may hold its user's account, which would not show another user's effect.
+        is_shared = tool is not None and tool.name in served_tools()
+        if tool is None or not (is_shared or step.call.principal.user == action.user):
+            return done
+        asked_at = datetime.now(UTC)
+        if recorded.ended is None or not await is_effect_gone(tool, step, self._pipeline):
+            return done
+        visible_from = recorded.ended + tool.visible_within
+        if asked_at < visible_from:
+            return OncePerStatus(name=name, state="undecided", look_again_in=visible_from - asked_at)
+        return OncePerStatus(name=name, state="free", gone=claimant if is_own else None)
 
 
 def _name_of(action: OncePerLookup, namespace: str) -> str:
@@ -82,63 +152,20 @@ def _name_of(action: OncePerLookup, namespace: str) -> str:
     return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
 
 
-async def _state_of(
-    client: Client, records: SagaRecordStore, name: str, stored: StepId | None, *, own: StepId | None
-) -> OncePerStatus:
-    """Return the state of an action. It is free only if neither the ``stored`` claim nor its copy says otherwise.
-
-    ``own`` is the step that asks. An earlier attempt of this activity may have stored its claim, which blocks nothing.
-    """
-    earlier = OncePerStatus(name=name, state="free")
-    if stored is not None and stored != own:
-        earlier = await _left_by(client, records, stored, name)
-    if earlier.state != "free":
-        return earlier
-
-    copied = await _read_copy(client, name)
-    if copied is None or copied in {stored, own}:
-        return earlier
-    earlier = await _left_by(client, records, copied, name)
-    if earlier.state != "free":
-        # The database has lost this claim, and has to keep it for longer than Temporal does.
-        await records.claim(client, name, copied, replacing=stored)
-    return earlier
-
-
-async def _read_copy(client: Client, name: str) -> StepId | None:
-    """The claimant in Temporal's copy. A copy expires before its saga's history, unless that history was erased."""
-    copy = await if_found(read_start_input(client, _COPY + name, list[Any]))
-    if copy is None:
-        return None
-    claimant = StepId(*copy)
-    return claimant if await read_execution(client, claimant.saga_id) else None
-
-
-async def _write_copy(client: Client, name: str, claimant: StepId) -> None:
-    """Keep a copy of a claim in Temporal, as a workflow's input. It replaces any earlier copy."""
-    await client.start_workflow(
-        StoredData.run,
-        [*claimant],
-        id=_COPY + name,
-        task_queue=activity.info().task_queue,
-        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
-    )
-
-
-async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> OncePerStatus:
+async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> _Recorded:
     """Return the state in which the step ``key``, which claimed the action, has left it."""
     last = await _last_workflow_of(client, key)
     closed = await records.find(client, key.saga_id, key.execution)
     if last is None:
         # Only the record can tell. Without one, nothing shows that the call had no effect.
         if closed is None:
-            return OncePerStatus(name=name, state="undecided")
-        return _ended_with(_claiming_step(closed.steps, key, name), name)
+            return _Recorded("undecided")
+        return _ended_with(_claiming_step(closed.steps, key, name), closed.decided)
 
     if closed is not None and _is_recorded(last, closed):
         step = _claiming_step(closed.steps, key, name)
         if step is not None:
-            return _ended_with(step, name)
+            return _ended_with(step, closed.decided)
     return await _left_in_workflows(client, last, key, name)
 
 
@@ -151,27 +178,25 @@ async def _last_workflow_of(client: Client, key: StepId) -> WorkflowExecutionDes
     return max(workflows, key=lambda workflow: workflow.start_time, default=None)
 
 
-async def _left_in_workflows(
-    client: Client, last: WorkflowExecutionDescription, key: StepId, name: str
-) -> OncePerStatus:
+async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription, key: StepId, name: str) -> _Recorded:
     """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
     report = await _report_of(client, last.id)
     call_key = call_key_of(key)
     if report and any(step.key == call_key and _has_no_effect(step) for step in report.steps):
-        return OncePerStatus(name=name, state="free")
+        return _Recorded("free")
 
     is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
     if not is_committed and last.status is WorkflowExecutionStatus.RUNNING:
-        return OncePerStatus(name=name, state="undecided")
+        return _Recorded("undecided")
 
     steps = await all_steps(client, key.saga_id, key.execution)
     step = _claiming_step(steps, key, name)
     # Without a step, the saga was stopped between the claim and the call.
     if is_committed or step is None:
-        return _ended_with(step, name)
+        return _ended_with(step)
     # The saga has made the call and has not committed, so the call may yet be undone.
-    return OncePerStatus(name=name, state="undecided")
+    return _Recorded("undecided")
 
 
 def _claiming_step(steps: Iterable[RecordedStep], key: StepId, name: str) -> RecordedStep | None:
@@ -200,15 +225,15 @@ async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
     return await read_report(client, workflow_id)
 
 
-def _ended_with(step: RecordedStep | None, name: str) -> OncePerStatus:
+def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _Recorded:
     """The state of an action whose saga has ended with this step; ``step`` is None if the call was never made."""
     if step is None or not step.in_effect:
-        return OncePerStatus(name=name, state="free")
+        return _Recorded("free")
     if step.compensation is CompensationStatus.PENDING:
-        return OncePerStatus(name=name, state="undecided")
+        return _Recorded("undecided")
     if step.outcome is CallOutcome.DONE and step.result is not None:
-        return OncePerStatus(name=name, state="done", result=step.result)
-    return OncePerStatus(name=name, state="in_doubt")
+        return _Recorded("done", step, step.ended or decided)
+    return _Recorded("in_doubt")
 
 
 def _has_no_effect(step: StepReport) -> bool:

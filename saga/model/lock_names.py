@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
 from hashlib import sha256
 from itertools import islice, product
 from typing import Literal, NamedTuple
@@ -147,12 +148,19 @@ class OncePerLookup(FrozenModel):
     Attributes:
         values: A digest of the values of the tool's ``once_per``.
         claim: The key of the step that makes the call if the action is free; None only asks.
+        user: The user of the saga that asks.
+        finished: The steps of that saga that have claimed this action, and are done.
     """
 
     tool: str
     tenant: str
     values: str
     claim: StepId | None = None
+    user: str | None = None
+    finished: tuple[StepId, ...] = ()
+
+
+OncePerStateName = Literal["free", "done", "undecided", "in_doubt"]
 
 
 class OncePerStatus(FrozenModel):
@@ -162,8 +170,12 @@ class OncePerStatus(FrozenModel):
         name: The action's name, which is also that of its lock.
         state: ``free``: it has no effect. ``done``: it has, with ``result``. ``undecided``: its saga has not ended.
             ``in_doubt``: its saga has ended, and has left an effect, or may have, whose result is not known.
+        look_again_in: Set if the effect was not found, but may be hidden for this long.
+        gone: The step of the asking saga whose effect was found gone, if that has freed the action.
     """
 
     name: str
-    state: Literal["free", "done", "undecided", "in_doubt"]
+    state: OncePerStateName
     result: JsonObject | None = None
+    look_again_in: timedelta | None = None
+    gone: StepId | None = None

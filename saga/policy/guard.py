@@ -427,7 +427,9 @@ class PolicyGuard:
         if not action_values(call.tool.once_per, call.args, self.saga.principal):
             return call
         try:
-            earlier = await find_once_per_status(call.tool, call.args, self.saga.principal, self.saga.steps)
+            earlier = await find_once_per_status(
+                call.tool, call.args, self.saga.principal, self.saga.steps, self.saga.options.recovery_time
+            )
         except ToolRefused as error:
             # If the look-up failed because the saga is stopping, that is the error to raise.
             self.saga.check_open()

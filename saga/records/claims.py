@@ -45,15 +45,16 @@ def claims_of(saga: ClosedSaga, decided: int, envelope: EnvelopeCodec) -> tuple[
     if saga.state not in LASTING:
         return ()
 
-    claims: list[OncePerClaim] = []
+    # If a saga has done an action again, its last step has the claim.
+    claims: dict[str, OncePerClaim] = {}
     for step in saga.steps:
         if not step.in_effect:
             continue
         key = StepId(saga.id, step.call.execution, step.no)
         # A step records its business actions among its locks, with a prefix.
         actions = [lock for lock in step.call.locks if lock.startswith(ACTION)]
-        claims += [sealed_claim(action, key, decided, envelope) for action in actions]
-    return tuple(claims)
+        claims |= {action: sealed_claim(action, key, decided, envelope) for action in actions}
+    return tuple(claims.values())
 
 
 def read_claimant(action: str, envelope: EnvelopeCodec, connection: Connection) -> StepId | None:
