@@ -138,7 +138,7 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 ##@ Long searches for faults
 
 simulate: $(DEV) ## 100,000 simulated sagas with random faults (two hours on two cores)
-	$(BIN)/python -m pytest -n auto --full tests/integration/simulation/test_simulation.py
+	$(BIN)/python -m pytest -n auto --full tests/integration/simulation
 
 programs: $(DEV) ## 20,000 generated LangGraph programs with random faults (an hour on two cores)
 	$(BIN)/python -m pytest -n auto --full tests/integration/programs/test_seeds.py

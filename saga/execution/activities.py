@@ -404,7 +404,15 @@ async def _undo_step(
             return UndoOutput(effective=undone.effective, evidence="verified")
         if answered and step.check is not None and await finds_effect(tool, call, args) is False:
             return UndoOutput(effective=False, evidence="verified")
-        output = await verified_undo(tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck)
+        output = await verified_undo(
+            tool,
+            undo,
+            call,
+            args,
+            answered=answered,
+            last_recheck=step.is_last_recheck,
+            is_recheck=step.check is not None,
+        )
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 

@@ -336,9 +336,9 @@ def inner_verdicts_of(error: ActivityError) -> list[InnerVerdict]:
 def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | None, is_reported: bool) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     given = slim([step.recorded()], INLINE_BYTES)[0]
-    # A probe by values may find a later, equal call by now. It replaces the result only to look for a late request.
-    can_trust_probe = not step.tool.probes_by_values or step.forward.has_unanswered_attempt
-    can_find_effect_without_result = step.tool.undoes_by_key or (step.tool.probe is not None and can_trust_probe)
+    # A probe by values may find a later, equal call by now, so it never replaces a result.
+    finds_very_call = step.tool.probe is not None and not step.tool.probes_by_values
+    can_find_effect_without_result = step.tool.undoes_by_key or finds_very_call
     if step.undo.recheck is not None and can_find_effect_without_result:
         # A late attempt may have created another resource than the result names.
         given = _without_result(given)

@@ -26,7 +26,7 @@ from countermand.saga.execution.results import is_other_result
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.changed_values import short_digest
-from countermand.saga.model.default_timeouts import RETRY_ACTIVITY
+from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, timeout_past_pivot
 from countermand.saga.model.lock_names import probe_lock_name
 from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeBaseline
 from countermand.saga.model.workflow_helpers import uninterrupted
@@ -48,7 +48,9 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
         await workflow.wait_condition(lambda: not ledger.locks.wants_probe_lock(lock) or ledger.failure is not None)
         if ledger.failure is not None:
             return
-    hidden_until = await ledger.locks.acquire_probe_lock(step, lock, ledger.options.lock_timeout + step.tool.timeout)
+    # The holder may be a batch's line, or past its pivot. Its fault must not fail this call.
+    longest_recovery = timeout_past_pivot(ledger.options.lock_timeout) + step.tool.late_window(step.call)
+    hidden_until = await ledger.locks.acquire_probe_lock(step, lock, step.tool.timeout + longest_recovery)
 
     hidden_for = hidden_until - workflow.now() if hidden_until else timedelta()
     earlier = None

@@ -5,7 +5,7 @@ The first row that fits decides::
     evidence                                                   action
     no attempt can have had an effect                          resend
     the probe finds the call's effect                          adopt that as the call's result
-    the probe fails, and the key may have expired              wait
+    it fails or finds a part, and the key may have expired     wait
     the provider takes keys, or the call only reads            resend
     there is no probe, or it can't tell                        give up: the step is in doubt
     the probe fails, or a request may still land or show       wait
@@ -80,7 +80,7 @@ def decide(evidence: Evidence) -> RecoveryAction:
     if evidence.finding is ProbeFinding.EFFECT:
         return RecoveryAction.ADOPT
     if evidence.has_key and evidence.has_attempts_left:
-        needs_probe = evidence.is_key_old and evidence.finding is ProbeFinding.UNAVAILABLE
+        needs_probe = evidence.is_key_old and evidence.finding in {ProbeFinding.UNAVAILABLE, ProbeFinding.PART}
         return RecoveryAction.WAIT if needs_probe else RecoveryAction.RESEND
     return _decide_without_key(evidence)
 

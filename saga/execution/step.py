@@ -204,17 +204,17 @@ class SagaStep:
         """True if an attempt got no response, and nothing but time can show that it will not take effect."""
         if not self.forward.has_unanswered_attempt or self.tool.fenced:
             return False
-        if self.tool.repeatable or self.tool.undoes_by_key or self.call.attempt > 1:
+        if self.tool.repeatable or self.tool.undoes_by_key:
             # The call may have been sent several times, so one effect that was found rules out no other.
             return True
         if self.forward.outcome in {CallOutcome.DONE, CallOutcome.REFUSED}:
-            # The call had only one attempt, and its outcome has been found out since.
+            # Without a key, only the last attempt was still open, and its outcome has been found out since.
             return False
         if self.undo.recheck is not None:
             # A recheck may have undone one late request, and another may follow: an HTTP client that gets no response
             # may resend its request.
             return True
-        # The call had one attempt. If an undo has found all of its effect, no more can arrive.
+        # If an undo has found the whole effect of that attempt, no more can arrive.
         return not self.was_undone or self.forward.partly_done
 
     @property

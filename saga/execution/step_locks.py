@@ -188,7 +188,9 @@ class StepLocks:
             return
         self._probe_locks[step] = None
         is_settled = is_visible or step.leaves_no_effect
-        hidden_until = {} if is_settled else {name: workflow.now() + step.window}
+        # Once a call is done, a late request with its key adds no effect.
+        hidden_for = step.tool.visible_within if step.forward.outcome is CallOutcome.DONE else step.window
+        hidden_until = {} if is_settled else {name: workflow.now() + hidden_for}
         release = LockRelease(keys=(_probe_lock_owner(step),), at=workflow.now(), hidden_until=hidden_until)
         self._releasing.append(asyncio.create_task(_release(shard_of(name), release)))
 

@@ -74,6 +74,7 @@ async def verified_undo(
     *,
     answered: bool,
     last_recheck: bool,
+    is_recheck: bool = False,
 ) -> UndoOutput:
     """Run an undo, and ask the tool's probe whether the effect is gone.
 
@@ -84,6 +85,7 @@ async def verified_undo(
         args: The call's arguments.
         answered: Whether the call has returned, and so is known to have had its effect.
         last_recheck: Whether the time has passed in which an effect can be hidden.
+        is_recheck: Whether the undo has succeeded before, and now looks for a late or hidden effect.
 
     Raises:
         ToolUnavailable: The probe still finds the effect.
@@ -119,6 +121,10 @@ async def verified_undo(
     if undone.effective and call.attempt == 1:
         grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
     is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+    knows_own_effect = not tool.probes_by_values or bool(call.baseline and call.baseline.own)
+    if is_visible and is_recheck and tool.undoes_by_key and not knows_own_effect:
+        # The user may have repeated the call since the rollback. The key is better evidence than equal values.
+        is_visible = None
     if is_visible:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
 

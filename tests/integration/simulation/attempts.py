@@ -3,13 +3,12 @@
 import asyncio
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextvars import ContextVar
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple, get_type_hints
 
-from temporalio.api.common.v1 import Payload
 from temporalio.api.enums.v1 import TimeoutType
 from temporalio.api.failure.v1 import Failure
 from temporalio.bridge.proto.activity_result import ActivityResolution, Cancellation, Success
@@ -64,8 +63,11 @@ class Workers:
 class UnreliableActivity(ScheduledActivity):
     """An activity whose attempts are delayed, and whose workers are lost, as the ``faults`` decide."""
 
-    def __init__(self, command: ScheduleActivity, workers: Workers, client: Client, faults: Faults) -> None:
+    def __init__(
+        self, command: ScheduleActivity, workflow_id: str, workers: Workers, client: Client, faults: Faults
+    ) -> None:
         super().__init__(command)
+        self._workflow_id = workflow_id
         self._workers = workers
         self._client = client
         self._faults = faults
@@ -91,10 +93,10 @@ class UnreliableActivity(ScheduledActivity):
         attempt = Attempt(
             self._client,
             worker[self.command.activity_type],
-            self.command.arguments,
+            self.command,
+            workflow_id=self._workflow_id,
             scheduled=self.scheduled,
             number=number,
-            time_limit=limit,
             heartbeat=heartbeat,
         )
         reported = asyncio.create_task(self._report(attempt))
@@ -127,10 +129,10 @@ class Attempt:
     Args:
         client: What the activity finds as its worker's client.
         function: The activity.
-        arguments: Its arguments as payloads.
+        command: Its id, arguments and time limit.
+        workflow_id: The workflow that has scheduled it.
         scheduled: When the activity was scheduled, which may have been several attempts ago.
         number: Which attempt it is, from 1.
-        time_limit: The activity's start-to-close.
         heartbeat: Called for each heartbeat.
     """
 
@@ -138,11 +140,11 @@ class Attempt:
         self,
         client: Client,
         function: Callable[..., Any],
-        arguments: Sequence[Payload],
+        command: ScheduleActivity,
         *,
+        workflow_id: str,
         scheduled: datetime,
         number: int = 1,
-        time_limit: timedelta,
         heartbeat: Callable[[], None] = lambda: None,
     ) -> None:
         self._environment = ActivityEnvironment(client)
@@ -151,11 +153,13 @@ class Attempt:
             attempt=number,
             scheduled_time=scheduled,
             started_time=now(),
-            start_to_close_timeout=time_limit,
+            start_to_close_timeout=command.start_to_close_timeout.ToTimedelta(),
+            activity_id=command.activity_id,
+            workflow_id=workflow_id,
         )
         self._environment.on_heartbeat = heartbeat
         self._function = function
-        self._arguments = arguments
+        self._arguments = command.arguments
         self._cancelled = False
         self.ended = asyncio.create_task(self._run())
 

@@ -84,7 +84,7 @@ class UnreliableCluster(Namespace):
 
     @override
     def activity(self, run: WorkflowRun, command: ScheduleActivity, *, is_local: bool) -> UnreliableActivity:
-        return UnreliableActivity(command, self._workers, self.client, self._faults)
+        return UnreliableActivity(command, run.start.workflow_id, self._workers, self.client, self._faults)
 
     @override
     def start(self, start: Start) -> WorkflowRun | None:

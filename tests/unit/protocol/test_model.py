@@ -36,14 +36,14 @@ def test_each_mistake_with_weak_providers_is_found(mistake: Mistake) -> None:
     assert any(violations(provider, mistake) for provider in PROVIDERS)
 
 
-@pytest.mark.parametrize("provider", PROVIDERS, ids=str)
-def test_transient_faults_end_in_one_effect_and_a_commit(provider: Provider) -> None:
-    assert not recovery.violations(provider)
+@pytest.mark.parametrize("tool", recovery.TOOLS, ids=str)
+def test_transient_faults_end_in_one_effect_and_a_commit(tool: recovery.Tool) -> None:
+    assert not recovery.violations(tool)
 
 
 @pytest.mark.parametrize("mistake", recovery.Mistake, ids=attrgetter("name"))
 def test_each_mistake_of_forward_recovery_is_found(mistake: recovery.Mistake) -> None:
-    assert any(recovery.violations(provider, mistake) for provider in PROVIDERS)
+    assert any(recovery.violations(tool, mistake) for tool in recovery.TOOLS)
 
 
 @pytest.mark.parametrize("mistake", [None, *waits.Mistake], ids=str)

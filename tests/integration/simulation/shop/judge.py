@@ -68,6 +68,8 @@ class Outcome:
     def _check_step(self, ending: Ending, caller: Caller) -> None:
         rows = self._rows_of(caller)
         assert len({row.no for row in rows}) == len(rows), f"a double effect: {caller}"
+        if ending.returned.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
+            assert ending.final.state is ending.returned.state, f"a final report is taken back: {caller}"
         if ending.returned.state is SagaState.COMMITTED:
             result = next(step.result for step in ending.final.steps if step.no == caller.step)
             assert result, f"committed without a result in its history: {caller}"
@@ -75,7 +77,6 @@ class Outcome:
             assert makers == {caller}, f"commits with another call's effect: {caller} has {result}"
             expected = [result["id"]] * self.scenario.shop.rows
             assert [row.order for row in rows] == expected, f"committed without its whole effect: {caller}"
-            assert ending.final.state is SagaState.COMMITTED, f"a false alarm after a commit: {caller}"
         elif rows:
             is_listed = any(left.step_no == caller.step for left in ending.final.residuals)
             assert is_listed, f"an effect remains unreported: {caller}"
@@ -98,8 +99,7 @@ class Outcome:
         saga = scenario.sagas[ending.no]
         state = ending.final.state
         assert state is not SagaState.COMPENSATING, f"a rollback never ends: saga {ending.no}"
-        is_declined = any(fault.kind in DECLINES for order in saga.orders for fault in order.faults)
-        is_found_by_key = declared.undo_by_key or (declared.probe == "key" and not is_declined)
+        is_found_by_key = declared.undo_by_key or declared.probe == "key"
         if is_found_by_key and not declared.irreversible:
             assert state is not SagaState.NEEDS_ATTENTION, f"needs a person despite its key: saga {ending.no}"
 

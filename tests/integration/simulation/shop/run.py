@@ -13,7 +13,7 @@ from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.run import returned_report
 from tests.integration.simulation.shop.judge import Ending, Outcome
 from tests.integration.simulation.shop.provider import Caller, Shop, shop
-from tests.integration.simulation.shop.scenario import Saga, Scenario, random_scenario, with_one_more
+from tests.integration.simulation.shop.scenario import DECLINES, Saga, Scenario, random_scenario, with_one_more
 from tests.integration.simulation.shop.tools import SAGA, tools_for
 from tests.integration.simulation.worker import UnreliableCluster
 from tests.protocol.history import check_history
@@ -55,6 +55,9 @@ def _check_further_declaration(first: Outcome) -> None:
     declaration = Random(scenario.seed).choice(choices)  # noqa: S311 - not a secret
     second = play(replace(scenario, declaration=declaration, sagas=(replace(saga, orders=(order,)),)))
     before, after = (outcome.endings[0].final.as_report().state for outcome in (first, second))
+    if any(fault.kind in DECLINES for fault in order.faults):
+        # A commit was luck: the call was resent because its decline went unnoticed.
+        before = max(before, SagaState.COMPENSATED, key=_BEST_FIRST.index)
     assert _BEST_FIRST.index(after) <= _BEST_FIRST.index(before), (
         f"a true declaration makes an ending worse: {after}, not {before}\n{first}\n{second}"
     )

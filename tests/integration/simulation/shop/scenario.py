@@ -156,7 +156,7 @@ def random_scenario(seed: int) -> Scenario:
         lookup_fault_during=(lookups_fail_at, lookups_fail_at + draw.choice((0.6, 4, 15, 70))),
         undo_faults=draw.choice((0, 0, 0, 1, 2)),
         workers=draw.choice((1, 2)),
-        lost_workers=0.1 if draw.random() < 0.1 else 0,
+        lost_workers=0.1 if draw.random() < 0.15 else 0,
         seed=seed,
     )
 
@@ -164,8 +164,8 @@ def random_scenario(seed: int) -> Scenario:
 def _declaration(draw: Random, shop: Behaviour) -> Declaration:
     is_bulk = shop.rows > 1
     irreversible = draw.random() < 0.25
-    key = not is_bulk and draw.random() < 0.2
-    has_probe = draw.random() < (0.5 if key else 0.95)
+    key = not is_bulk and draw.random() < 0.25
+    has_probe = draw.random() < (0.7 if key else 0.95)
     return Declaration(
         irreversible=irreversible,
         key=key,
@@ -197,8 +197,8 @@ def _saga(draw: Random, shop: Behaviour, declaration: Declaration, starts_at: fl
         (order(), order()) if is_reversible and draw.random() < 0.2 else (order(),),
         starts_at,
         parallel=draw.random() < 0.5,
-        fails=is_reversible and draw.random() < 0.2,
-        cancelled_after=draw.uniform(0, draw.choice((1, 10, 60))) if draw.random() < 0.1 else None,
+        fails=is_reversible and draw.random() < 0.3,
+        cancelled_after=draw.uniform(0, draw.choice((1, 10, 60))) if draw.random() < 0.2 else None,
     )
 
 

@@ -5,9 +5,11 @@ from functools import cache, partial
 from typing import Any, Literal
 
 import httpx
+from temporalio import activity
 
 from countermand import (
     Call,
+    Failed,
     Matches,
     ProbeResult,
     StepContext,
@@ -17,6 +19,7 @@ from countermand import (
     irreversible,
     read_only,
 )
+from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.toolset import Toolset
 from countermand.tools import ProbeAnswer
 from tests.integration.simulation.shop.provider import Caller, Receipt, shop
@@ -31,9 +34,12 @@ def _caller(step: StepContext) -> Caller:
     return Caller(int(step.saga_id.removeprefix(SAGA)), step.step_no)
 
 
-async def place_order(item: str, step: StepContext) -> Receipt:
+async def place_order(item: str, idempotency_key: str) -> Receipt:  # noqa: ARG001 - the caller stands for the key
     """Order an item."""
-    return await shop.get().place(_caller(step), item)
+    # A parameter of type ``StepContext`` would make each declaration take longer than its sagas.
+    info = activity.info()
+    caller = Caller(int(str(info.workflow_id).removeprefix(SAGA)), int(info.activity_id.removeprefix(STEP)))
+    return await shop.get().place(caller, item)
 
 
 @read_only
@@ -56,6 +62,8 @@ async def _find(probe: str, rows: int, call: Call) -> object:
         return Matches({order.id: order for order in found})
     if not found:
         return None
+    if probe == "key" and found[-1].status == "declined":
+        return Failed(reason="declined")
     return found[-1] if found[-1].rows == rows else ProbeResult(ProbeAnswer.INCOMPLETE, found[-1])
 
 

@@ -1,0 +1,66 @@
+"""Concurrent sagas with equal orders at a simulated shop. ``play`` checks every run against the shop's ledger."""
+
+import pytest
+
+from countermand import SagaState
+from tests.integration.simulation.shop.run import play, simulate_shop
+from tests.integration.simulation.shop.scenario import (
+    Behaviour,
+    Declaration,
+    Fault,
+    Order,
+    Saga,
+    Scenario,
+    WriteFault,
+)
+
+PARTS = 4
+"""``make simulate`` runs them in parallel."""
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_call_has_its_own_effect_once(part: int, full: bool, pytestconfig: pytest.Config) -> None:
+    count = (20_000 if full else 140) // PARTS
+    first = int(str(pytestconfig.getoption("--hypothesis-seed"))) + part * count
+    for seed in range(first, first + count):
+        simulate_shop(seed)
+
+
+def saga(*faults: WriteFault, at: float = 0, fails: bool = False, cancelled_after: float | None = None) -> Saga:
+    return Saga((Order(faults=tuple(map(Fault, faults))),), at, fails=fails, cancelled_after=cancelled_after)
+
+
+def states(scenario: Scenario) -> list[SagaState | None]:
+    return [ending.final.state for ending in play(scenario).endings]
+
+
+@pytest.mark.parametrize("fault", ["cut off", "retransmitted"])
+def test_a_resend_waits_for_every_part_of_the_sum(fault: WriteFault) -> None:
+    declared = Declaration(probe="key", lands_within=20, visible_within=45, timeout=60)
+    shop = Behaviour(delay=20, lag=45, retransmission=120 if fault == "retransmitted" else 0)
+
+    assert states(Scenario(declared, (saga(fault),), shop)) == [SagaState.COMMITTED]
+
+
+def test_a_call_without_a_fault_outwaits_the_recovery_of_an_equal_call() -> None:
+    scenario = Scenario(
+        Declaration(irreversible=True, probe="matches"), (saga("never arrives"), saga(at=2)), deadline=30
+    )
+
+    assert states(scenario) == [SagaState.COMMITTED, SagaState.COMMITTED]
+
+
+def test_a_recheck_prefers_the_result_to_a_later_equal_order() -> None:
+    sagas = (saga("never arrives", fails=True), saga(at=20))
+
+    assert states(Scenario(Declaration(key=True, probe="record"), sagas)) == [
+        SagaState.COMPENSATED,
+        SagaState.COMMITTED,
+    ]
+
+
+def test_a_later_equal_order_does_not_contradict_an_undo_by_key() -> None:
+    declared = Declaration(key=True, undo_by_key=True, probe="record")
+    sagas = (saga("never arrives", cancelled_after=2), saga(at=20))
+
+    assert states(Scenario(declared, sagas)) == [SagaState.COMPENSATED, SagaState.COMMITTED]
