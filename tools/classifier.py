@@ -26,6 +26,7 @@ from pydantic import BaseModel
 
 from countermand.saga.execution.results import log_for_saga
 from countermand.saga.model.errors import (
+    BrokenCallback,
     ClassifiedFault,
     FaultKind,
     PartlyDone,
@@ -268,7 +269,7 @@ class OutcomeClassifier:
             return ToolRefused(str(error) or type(error).__name__)
         if type(error) in _MISTAKES and not got_no_response(error, rules.already_handled):
             _log_bug(f"{option}=", error)
-            return ToolRefused(for_developer(f"its {option} has failed", _mistake_in(f"{option}=", error)))
+            return BrokenCallback(for_developer(f"its {option} has failed", _mistake_in(f"{option}=", error)))
         return None
 
     def _classified_by_tool(self, raised: BaseException, call: Call, rules: ToolErrorClassifier) -> ToolError | None:

@@ -28,6 +28,7 @@ from countermand.agents.langgraph.transaction.tool_activities import ToolActivit
 from countermand.runtime.temporal_internals import METADATA_QUERY
 from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.model.activity_inputs import (
+    BROKEN_CALLBACK,
     CONFLICT,
     REFUSED,
     STEP_ID,
@@ -36,7 +37,6 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     undo_activity_name,
 )
-from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import of_same_step, undo_key_of
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.serialization import load_recorded
@@ -468,8 +468,8 @@ class FaultInjector(ToolInterceptor):
             async with self._recording_changes(write.undo_changed):
                 output = await run()
         except ApplicationError as error:
-            # A mistake in the undo's code is final too, but protects nobody. The classifier names it in the text.
-            is_deliberate = error.type in {REFUSED, CONFLICT} and ToolDeclarationError.__name__ not in error.message
+            # A mistake in the undo's code is final too, but protects nobody.
+            is_deliberate = error.type in {REFUSED, CONFLICT} and BROKEN_CALLBACK not in error.details
             write.was_refused = is_deliberate and not write.undo_changed
             raise
 

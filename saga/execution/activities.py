@@ -48,6 +48,7 @@ from countermand.saga.execution.undo_verification import (
 from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
+    BROKEN_CALLBACK,
     CONFLICT,
     INNER_VERDICTS,
     NOT_CALLED,
@@ -73,6 +74,7 @@ from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PA
 from countermand.saga.model.errors import (
     DECLARE_RESTORE,
     AuditLogRewound,
+    BrokenCallback,
     NotCalled,
     NotStarted,
     PartlyDone,
@@ -635,6 +637,8 @@ async def _tool_errors() -> AsyncGenerator[None]:
     except ToolRefused as error:
         message = truncated(well_formed(str(error)), _ERROR_BYTES)
         details = [NOT_CALLED] if isinstance(error, NotCalled) else []
+        if isinstance(error, BrokenCallback):
+            details.append(BROKEN_CALLBACK)
         raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
     except ToolUnavailable as error:
         _log_if_shortened(error)

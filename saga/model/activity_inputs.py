@@ -47,6 +47,9 @@ NOT_LOST = "NotLost"
 NOT_CALLED = "not_called"
 """The detail of a ``REFUSED`` failure whose call has not reached its provider."""
 
+BROKEN_CALLBACK = "broken_callback"
+"""The detail of a ``REFUSED`` failure that was a ``BrokenCallback``."""
+
 UndoEvidence = Literal["returned", "verified", "doubtful"]
 """The evidence that an effect is gone. ``returned``: its undo returned. ``verified``: its probe confirms it too.
 

@@ -103,6 +103,10 @@ class NotStarted(NotCalled):
     """The call's code has waited too long for a thread or an event loop, and was withdrawn. It is tried again."""
 
 
+class BrokenCallback(ToolRefused):
+    """An undo, a probe or a read has a mistake in its code. That is as final as a refusal, but nobody has meant it."""
+
+
 class ReturnedRefusal(ToolRefused):
     """A result that the tool's ``refusals`` match. The tool may have caught an error, so a probe checks it."""
 
