@@ -67,6 +67,7 @@ from countermand.saga.history.temporal_queries import (
 )
 from countermand.saga.idempotency.requests import check_key
 from countermand.saga.model.access import TenantScope
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import AccessDenied, CountermandError, IdempotencyError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.ids import RESERVED
@@ -403,10 +404,7 @@ class ChatClient:
 
 def _pauses() -> Iterator[float]:
     """The seconds between requests for a turn that has not started. Most start at once, but a queued one may wait."""
-    pause = 0.05
-    while True:
-        yield pause
-        pause = min(1.5 * pause, 2)
+    return Backoff(0.05, 2, factor=1.5).seconds()
 
 
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:

@@ -43,11 +43,11 @@ from countermand.agents.langgraph.transaction.transaction import ServedRunState,
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.client.saga_client import RunInProgress
 from countermand.saga.history.temporal_queries import unreachable_means
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError, IncompatibleRelease
 from countermand.saga.pipeline.http_and_network_errors import causes
 
-_FIRST_POLL = 0.05
-_LONGEST_POLL = 1.0
+_JOIN_BACKOFF = Backoff(0.05, 1)
 """Seconds between two attempts to join a thread on which another run is in progress."""
 
 
@@ -179,17 +179,15 @@ class WrappedGraphRun:
     ) -> None:
         """Join the thread, after any run that must end first: one that acts on an answer, or is past its pivot."""
         transaction = self.transaction
-        delay = _FIRST_POLL
-        while True:
+        for retries, pause in enumerate(_JOIN_BACKOFF.seconds()):
             try:
                 await resolver.join(origin, caller)
                 break
             except RunInProgress:
-                if delay == _FIRST_POLL:
+                if not retries:
                     caller.send({"countermand": "waiting", "thread": resolver.thread.id})
-            await asyncio.sleep(delay)
             # A dead run's saga has to be taken over before its lease ends.
-            delay = min(2 * delay, _LONGEST_POLL, transaction.saga_client.start.lease.total_seconds() / 10)
+            await asyncio.sleep(min(pause, transaction.saga_client.start.lease.total_seconds() / 10))
             origin = await resolver.read_origin(caller)
 
         if transaction.original_outcome:

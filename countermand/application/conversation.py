@@ -14,10 +14,10 @@ from countermand.agents.langgraph.calls.step_call import log_pending
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import blocking
 from countermand.saga.history.temporal_queries import unreachable_means
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.reports import SagaReport
 
-_FIRST_POLL_INTERVAL = 2.0
-_LONGEST_POLL_INTERVAL = 30.0
+_POLL_BACKOFF = Backoff(2, 30)
 """Seconds between polls for calls that wait for a person or a provider. Each poll counts against a rate limit."""
 
 
@@ -114,16 +114,15 @@ async def _result(chat: ChatClient, accepted: AcceptedTurn) -> TurnResult:
     """Wait for a turn's result. Meanwhile, log what the turn waits for, so that the program does not seem to hang."""
     result = asyncio.create_task(chat.result(accepted))
     logged: set[str] = set()
-    interval = _FIRST_POLL_INTERVAL
+    pauses = _POLL_BACKOFF.seconds()
     try:
         while True:
-            done, _ = await asyncio.wait([result], timeout=interval)
+            done, _ = await asyncio.wait([result], timeout=next(pauses))
             if done:
                 return result.result()
             report = await chat.report(accepted)
             if report is not None:
                 _log_new_waits(report, logged)
-            interval = min(2 * interval, _LONGEST_POLL_INTERVAL)
     finally:
         result.cancel()
 

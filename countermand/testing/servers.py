@@ -30,6 +30,7 @@ from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY, START_DEADLINE, watched_group
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.temporal_queries import SEARCH_ATTRIBUTES
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import silent_runtime
@@ -41,8 +42,7 @@ _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
 
-FIRST_INTERVAL = 0.01
-LONGEST_INTERVAL = 0.25
+_CHECK_BACKOFF = Backoff(0.01, 0.25, factor=1.5)
 """Seconds between two checks. The interval grows, since frequent checks would slow down the awaited work."""
 
 
@@ -165,9 +165,8 @@ async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + within.total_seconds()
-    interval = FIRST_INTERVAL
+    pauses = _CHECK_BACKOFF.seconds()
     while not await condition():
         if loop.time() > end:
             raise AssertionError(f"the condition was not met within {within.total_seconds():g} s")
-        await asyncio.sleep(interval)
-        interval = min(interval * 1.5, LONGEST_INTERVAL)
+        await asyncio.sleep(next(pauses))

@@ -34,6 +34,7 @@ from countermand.saga.execution.step_state import (
 from countermand.saga.execution.timers import PollSchedule
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import DEFAULT_RULES, InnerCallRules, StepOutput
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.exception_formatting import as_one_line, as_time
 from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.pending import Pending
@@ -50,7 +51,7 @@ from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, PayloadRef, ProbeBaseline, StepContext
 
-_FIRST_RECHECK_AFTER = timedelta(seconds=5)
+_RECHECK_BACKOFF = Backoff(5)
 """Each recheck doubles the time of the watch: a five-minute watch has seven, and one of a day has sixteen."""
 
 _AT_ONCE = timedelta(milliseconds=1)
@@ -335,8 +336,7 @@ class SagaStep:
         # An effect that may only be hidden by read lag gets one recheck, at the end of the window.
         pause = left
         if self.may_land_late:
-            doubling_pause = max(elapsed, _FIRST_RECHECK_AFTER)
-            pause = min(doubling_pause, left)
+            pause = min(_RECHECK_BACKOFF.after_waiting(elapsed), left)
         await workflow.sleep(max(pause, _AT_ONCE), summary=f"late calls of step {self.no}")
         return pause == left
 

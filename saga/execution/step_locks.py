@@ -28,6 +28,7 @@ from countermand.saga.execution.activity_scheduling import despite_outage
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.locks.service import LOCK_RESPONSE, RELEASE_LOCKS, REQUEST_LOCKS, shard_of
 from countermand.saga.locks.table import LockRelease, LockRequest, LockResponse
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolBusy, ToolRefused
 from countermand.saga.model.ids import StepId, saga_id_of
 from countermand.saga.model.local_activities import run_local_activity
@@ -237,7 +238,8 @@ class StepLocks:
             waited = timedelta()
             while not is_over():
                 # Each request adds events to the history, so the pauses of a long wait grow.
-                pause = max(_HOLDER_CHECK_INTERVAL * pending.response.place, waited / 4)
+                first = _HOLDER_CHECK_INTERVAL * pending.response.place
+                pause = Backoff(first.total_seconds(), factor=1.25).after_waiting(waited)
                 waited += pause
                 await wait_until(is_over, within=pause, summary="checks the holder")
                 # This asks after the timeout too, so that a call is never refused for a holder that is gone.

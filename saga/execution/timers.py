@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 
 from temporalio import workflow
 
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.pending import ValidatedCompletion
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.workflow_helpers import wait_until
@@ -27,7 +28,7 @@ _RETRY_BYTES = 4_000_000
 """The pauses of retries double whenever the history has grown by this much, which keeps it within Temporal's limits."""
 
 _SHORTEST_RETRY_PAUSE = timedelta(seconds=0.5)
-_LONGEST_RETRY_PAUSE = timedelta(minutes=5)
+_RETRY_BACKOFF = Backoff(_SHORTEST_RETRY_PAUSE.total_seconds(), 300, factor=1.5)
 
 
 @dataclass
@@ -50,7 +51,7 @@ class PollSchedule:
     hinted: bool = False
     overdue: bool = False
     received: ValidatedCompletion | None = None
-    _pause: timedelta = timedelta()
+    _polls: int = 0
     _longest_pause: timedelta = timedelta()
 
     def refresh(self, pending: PendingStep) -> None:
@@ -99,11 +100,12 @@ class PollSchedule:
     def _next_pause(self, left: timedelta) -> timedelta:
         """Double the pause between polls, up to its limit, and stretch it further if the history is long."""
         self._longest_pause = max(self._longest_pause, left / _POLLS_PER_WAIT)
-        doubled = min(2 * self._pause, self._longest_pause)
-        self._pause = max(self.pending.poll_after, doubled)
+        first = self.pending.poll_after.total_seconds()
+        pause = Backoff(first, max(first, self._longest_pause.total_seconds())).after_retries(self._polls)
+        self._polls += 1
 
         growth = _history_growth(events=_WAIT_EVENTS, size=_WAIT_BYTES)
-        return self._pause * 10 ** min(growth, 3)
+        return pause * 10 ** min(growth, 3)
 
 
 @dataclass
@@ -144,7 +146,7 @@ class UndoRetrySchedule:
     def _next_pause(self) -> timedelta:
         """Half of the time so far, so that a short outage ends soon and a long one needs few attempts."""
         elapsed = workflow.now() - self.began
-        pause = min(elapsed / 2, _LONGEST_RETRY_PAUSE)
+        pause = _RETRY_BACKOFF.after_waiting(elapsed)
         pause *= 2 ** _history_growth(events=_RETRY_EVENTS, size=_RETRY_BYTES)
         if self.retry_after:
             pause = max(pause, self.retry_after)

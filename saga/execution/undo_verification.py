@@ -26,6 +26,7 @@ from temporalio import activity
 
 from countermand.saga.execution.results import UnserializableResult, result_payload
 from countermand.saga.model.activity_inputs import UndoEvidence, UndoOutput
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
@@ -38,8 +39,8 @@ _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResul
 _NEVER_LANDED = UndoResult(effective=False, detail="the call never landed")
 _STILL_PENDING = "the call is still pending at its provider"
 
-_FIRST_PAUSE = 0.1
-"""The initial pause, in seconds, between probes of an effect that is undone, but still visible."""
+_PROBE_BACKOFF = Backoff(0.1)
+"""The pauses between probes of an effect that is undone, but still visible."""
 
 _TARGET_WORDS = {
     "ACCOUNT",
@@ -150,15 +151,11 @@ async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel,
 
 async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
     """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
-    left = within
-    pause = _FIRST_PAUSE
-    found = await finds_effect(tool, call, args, only_own=True)
-    while found and left > 0:
-        await asyncio.sleep(min(pause, left))
-        left -= pause
-        pause *= 2
-        found = await finds_effect(tool, call, args, only_own=True)
-    return found
+    for pause in _PROBE_BACKOFF.seconds(total=within):
+        if not (found := await finds_effect(tool, call, args)):
+            return found
+        await asyncio.sleep(pause)
+    return await finds_effect(tool, call, args)
 
 
 async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> bool | None:

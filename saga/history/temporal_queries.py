@@ -15,6 +15,7 @@ from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSear
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.access import Scope, TenantScope
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.idempotency_keys import saga_digest
 from countermand.saga.model.ids import saga_id_of
@@ -36,8 +37,7 @@ SEARCH_ATTRIBUTES = (SAGA_STATE, SAGA_TENANT, SAGA_USER, SAGA_DIGEST)
 
 
 _BUSY = {RPCStatusCode.RESOURCE_EXHAUSTED, RPCStatusCode.FAILED_PRECONDITION, RPCStatusCode.ABORTED}
-_FIRST_PAUSE = 0.02
-_LONGEST_PAUSE = 1.0
+_BUSY_BACKOFF = Backoff(0.02, 1)
 
 
 async def if_found(request: Awaitable[ResultT]) -> ResultT | None:
@@ -79,7 +79,7 @@ async def update_shared(
     workflow have ten updates at a time. It also drops those of a workflow task that is to continue as new, if a signal
     arrives during that task, and reports an "unexpected workflow task failure".
     """
-    pause = _FIRST_PAUSE
+    pauses = _BUSY_BACKOFF.seconds()
     while True:
         # Temporal's client can use a start operation only once.
         operation = start()
@@ -91,8 +91,7 @@ async def update_shared(
                 await operation.workflow_handle()
             if error.status not in _BUSY:
                 raise
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, _LONGEST_PAUSE)
+        await asyncio.sleep(next(pauses))
 
 
 async def bounded_gather(

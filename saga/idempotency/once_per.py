@@ -28,6 +28,7 @@ from countermand.saga.execution.activities import heartbeats, is_effect_gone
 from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_STATE
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.idempotency_keys import call_key_of
 from countermand.saga.model.ids import BATCH_QUEUE, RESIDUALS, StepId
 from countermand.saga.model.lock_names import ACTION, FIND_ACTION, OncePerLookup, OncePerStateName, OncePerStatus
@@ -40,6 +41,10 @@ from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.recovery.saga_reader import read_report, read_residuals, workflows_of
 
 _PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
+_COPY = "claim/"
+"""The prefix of the id of the workflow that keeps the copy of a claim."""
+
+_PAUSES = tuple(Backoff(0.1).seconds(total=3))
 """Seconds between checks of a saga that has released the lock, and is about to close."""
 
 

@@ -4,6 +4,7 @@ from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from typing import Final, Literal
 
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.types import BACKGROUND_RECOVERY_TIMEOUT, FrozenModel
 
 CALL_TIMEOUT = timedelta(seconds=10)
@@ -57,7 +58,7 @@ _LONGEST_RETRY_AFTER = timedelta(hours=1)
 def backoff(retries: int, recovery_timeout: timedelta) -> timedelta:
     """The pause after this many retries. It doubles up to 5 seconds, or up to a twentieth of a longer recovery."""
     longest = max(LONGEST_RETRY_PAUSE, recovery_timeout / 20)
-    return min(FIRST_RETRY_PAUSE * 2 ** min(retries, 20), longest)
+    return Backoff(FIRST_RETRY_PAUSE.total_seconds(), longest.total_seconds()).after_retries(retries)
 
 
 def grace_period(lease: timedelta) -> timedelta:

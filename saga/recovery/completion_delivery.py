@@ -41,6 +41,7 @@ from countermand.saga.execution.results import is_other_result, result_payload
 from countermand.saga.history.runs import all_steps, closed_sagas_of, inherited_options
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_DIGEST, if_found, quoted
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.exception_formatting import as_one_line
@@ -63,7 +64,7 @@ _UNLIMITED_RETRY_POLICY = RetryPolicy(
     initial_interval=timedelta(milliseconds=500), maximum_interval=timedelta(minutes=1)
 )
 
-_LISTING_PAUSES = (0, 0.1, 0.4, 1.5, 3)
+_LISTING_PAUSES = (0, *Backoff(0.1, factor=4).seconds(total=5))
 """Seconds before each search for a key's saga. A webhook may arrive before Temporal lists a new workflow."""
 
 

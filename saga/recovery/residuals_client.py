@@ -26,6 +26,7 @@ from countermand.saga.execution.size_limits import slim
 from countermand.saga.history.restore_markers import AFTER_BACKUP, RESTORED, after_backup, held_for_operator, was_held
 from countermand.saga.history.runs import describe_workflow
 from countermand.saga.history.temporal_queries import if_found, read_start_input
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SHORT_WAIT
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ids import RESIDUALS
@@ -147,10 +148,9 @@ async def settled_or_watching(client: Client, report: SagaReport, *, checked: bo
 
 async def _follow_rollback(client: Client, report: SagaReport, *, until: Callable[[SagaReport], bool]) -> SagaReport:
     """Poll a saga's report, with backoff, until its rollback has ended or ``until`` accepts the report."""
-    pause = 0.05
+    pauses = Backoff(0.05, 5, factor=1.5).seconds()
     while report.state is SagaState.COMPENSATING and not until(report):
-        await asyncio.sleep(pause)
-        pause = min(1.5 * pause, 5)
+        await asyncio.sleep(next(pauses))
         report = await latest_report(client, report)
     return report
 

@@ -20,6 +20,7 @@ from countermand.saga.history.owners import ownership_of_saga
 from countermand.saga.history.runs import describe_workflow, read_closed, why_gone
 from countermand.saga.history.temporal_queries import if_found, read_start_input
 from countermand.saga.model.access import DEFAULT_TENANT, Ownership, Scope
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import counted, for_developer
 from countermand.saga.model.ids import AUDIT, JOB
@@ -59,8 +60,7 @@ _APPEND_TIMEOUT = timedelta(seconds=10)
 """How long a revocation waits for its saga's record."""
 
 _CHECK_TIMEOUT = timedelta(seconds=15)
-_FIRST_PAUSE = 0.05
-_LONGEST_PAUSE = 1.0
+_POLL_BACKOFF = Backoff(0.05, 1, factor=1.5)
 
 _IN_PREVIEW: dict[str, str] = {
     ExpectedOutcome.UNDO: "will be undone",
@@ -331,7 +331,7 @@ async def read_status(client: Client, job_id: str) -> RevocationJobStatus:
                 raise CountermandError(
                     f"no worker of {run.task_queue} answers for {job_id}, which continues when one does"
                 ) from error
-        await asyncio.sleep(_LONGEST_PAUSE)
+        await asyncio.sleep(_POLL_BACKOFF.longest)
 
 
 def check_may_control(job: RevocationJobStatus, scope: Scope) -> None:
@@ -359,12 +359,11 @@ async def follow(
     client: Client, job_id: str, progress: ProgressCallback, *, as_long_as: Collection[JobPhase]
 ) -> RevocationReport:
     """Wait until a job is in none of the phases ``as_long_as``, and return it with its first sagas."""
-    pause = _FIRST_PAUSE
+    pauses = _POLL_BACKOFF.seconds()
     status = await read_status(client, job_id)
     while status.phase in as_long_as:
         progress(status)
-        await asyncio.sleep(pause)
-        pause = min(1.5 * pause, _LONGEST_PAUSE)
+        await asyncio.sleep(next(pauses))
         status = await read_status(client, job_id)
 
     sagas: list[SagaPreview] = []

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, cast
 from pydantic import BaseModel, JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import short_digest, value_digest
 from countermand.saga.model.conflicts import NOT_KNOWN, Conflict, FieldDifference, for_display
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
@@ -34,8 +35,7 @@ WHOLE = ""
 ABSENT = "<no such field>"
 """Stands for a field that an object does not have, which is not the same as null."""
 
-_FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 1.0
+_POLL_BACKOFF = Backoff(0.1, 1)
 _VISIBILITY_TIMEOUT = 5.0
 """Seconds to poll for a write that is not visible yet."""
 
@@ -88,15 +88,11 @@ class ObjectReader:
 
     async def read_until(self, call: Call, is_visible: Callable[[ObjectReadResult], bool]) -> ObjectReadResult:
         """Read until a write is visible, for a few seconds at most. Returns the last result."""
-        pause = _FIRST_PAUSE
-        waited = 0.0
-        observed = await self.read(call)
-        while not is_visible(observed) and waited < _VISIBILITY_TIMEOUT:
+        for pause in _POLL_BACKOFF.seconds(total=_VISIBILITY_TIMEOUT):
+            if is_visible(observed := await self.read(call)):
+                return observed
             await asyncio.sleep(pause)
-            waited += pause
-            pause = min(2 * pause, _LONGEST_PAUSE)
-            observed = await self.read(call)
-        return observed
+        return await self.read(call)
 
 
 def identity_of(step: StepContext) -> str:

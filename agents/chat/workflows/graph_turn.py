@@ -47,6 +47,7 @@ from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.residuals_workflow import SETTLED
 from countermand.saga.history.temporal_queries import if_found, initial_state
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import SLOW_HEARTBEAT_TIMEOUT, backoff, timeout_past_pivot
 from countermand.saga.model.errors import IncompatibleRelease, SagaFailed, TemporalUnreachable
 from countermand.saga.model.exception_formatting import as_one_line, as_time, for_developer
@@ -80,12 +81,11 @@ INTERRUPT = "interrupt"
 MAX_LOSSES = 10
 """How many runs of one turn may be lost. The turn itself may be what kills its workers."""
 
-_FIRST_HOLD = timedelta(seconds=1)
-_LONGEST_HOLD = timedelta(minutes=5)
-"""The shortest and the longest pause before a held turn asks the workers again."""
+_HOLD_BACKOFF = Backoff(1, 300, factor=1.5)
+"""The pauses before a held turn asks the workers again."""
 
-_FIRST_PAUSE = timedelta(milliseconds=100)
-"""The base of the pause after a run that has failed with an error. The pause doubles with each loss."""
+_LOSS_BACKOFF = Backoff(0.1)
+"""The pauses after runs that have failed with an error."""
 
 _LONGEST_RUN = timedelta(days=365)
 
@@ -349,7 +349,7 @@ class GraphTurn(ApplicationSaga):
             self._give_up(_why_not_run(error))
             return False
 
-        pause = min(max(waited / 2, _FIRST_HOLD), _LONGEST_HOLD)
+        pause = _HOLD_BACKOFF.after_waiting(waited)
         workflow.upsert_memo({HELD: cause.message})
         await wait_until(self._is_over, within=pause)
         workflow.upsert_memo({HELD: ""})
@@ -384,7 +384,7 @@ class GraphTurn(ApplicationSaga):
         """Prepare for the run that replaces a lost one."""
         if isinstance(error.cause, ApplicationError):
             # The run's worker is alive, but can't reach something, such as the database.
-            await workflow.sleep(_FIRST_PAUSE * 2**losses)
+            await workflow.sleep(_LOSS_BACKOFF.after_retries(losses))
             if error.cause.type == TemporalUnreachable.__name__:
                 # Under a rate limit, Temporal serves heartbeats first. Fewer of them let the other requests through.
                 self._heartbeat_timeout = max(self._heartbeat_timeout, SLOW_HEARTBEAT_TIMEOUT)

@@ -25,11 +25,12 @@ from countermand.agents.chat.turn_io import (
 )
 from countermand.agents.chat.workflows.graph_turn import ANSWERED, NEXT_MESSAGE, start_saga
 from countermand.saga.history.temporal_queries import owned_by
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.workflow_helpers import cancel_workflow, uninterrupted, wait_until
 
-_FIRST_CHECK = timedelta(seconds=5)
-"""The delay before the first check that the saga was not terminated; it doubles after each check."""
+_CHECK_BACKOFF = Backoff(5)
+"""The pauses between checks that the saga was not terminated."""
 
 
 @workflow.defn(name="RelayedTurn", sandboxed=False)
@@ -87,12 +88,12 @@ class RelayedTurn:
         def is_over() -> bool:
             return bool(self._answers) or workflow.cancellation_reason() is not None
 
-        pause = _FIRST_CHECK
+        checks = 0
         while not is_over():
-            if not await wait_until(is_over, within=pause):
+            if not await wait_until(is_over, within=_CHECK_BACKOFF.after_retries(checks)):
                 # A terminated saga never answers. This empty signal then raises ``FailureError``.
                 await workflow.get_external_workflow_handle(saga_id).signal(NEXT_MESSAGE, None)
-                pause *= 2
+                checks += 1
 
         reason = workflow.cancellation_reason()
         if reason is not None:

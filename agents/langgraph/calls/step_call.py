@@ -48,6 +48,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import describe_c
 from countermand.agents.langgraph.transaction.tool_activities import AttemptDispatcher
 from countermand.agents.langgraph.transaction.transaction import Transaction, logger
 from countermand.saga.client.loop_bridge import CallerCancelled, SyncCaller, WaitingCaller
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -69,9 +70,8 @@ from countermand.tools.adapters.saga_tool import ToolInvocation
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
 
-_FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 5.0
-"""Seconds between two queries of a pending step. The pause grows from the first value to the second."""
+_POLL_BACKOFF = Backoff(0.1, 5, factor=1.5)
+"""Seconds between two queries of a pending step."""
 
 
 class StepCall:
@@ -603,12 +603,11 @@ class StepCall:
         caller.send({"countermand": "pending", "saga": transaction.saga_client.id, **shown})
         if not transaction.served:  # The chat or batch of a served graph shows it itself.
             log_pending(pending, transaction.saga_client.id)
-        pause = _FIRST_PAUSE
-        while await transaction.saga_client.still_awaits(pending, after=pause):
+        pauses = _POLL_BACKOFF.seconds()
+        while await transaction.saga_client.still_awaits(pending, after=next(pauses)):
             if caller.left:
                 raise CallerCancelled
             transaction.check_open()
-            pause = min(1.5 * pause, _LONGEST_PAUSE)
 
     async def _suspension(self, *interrupts: Interrupt) -> GraphInterrupt:
         """Save the call log, and return the error that pauses the run.

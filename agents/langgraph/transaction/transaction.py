@@ -37,6 +37,7 @@ from countermand.saga.client.loop_bridge import EngineWork, WaitingCaller
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
 from countermand.saga.idempotency.requests import IdempotentRequest
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
@@ -59,8 +60,7 @@ ErrorT = TypeVar("ErrorT", bound=Exception)
 
 logger = logging.getLogger("countermand")
 
-_FIRST_POLL = 0.2
-_LONGEST_POLL = 1.0
+_POLL_BACKOFF = Backoff(0.2, 1)
 """Seconds between two queries of a saga whose progress a stream shows."""
 
 
@@ -492,16 +492,16 @@ class Transaction:
         """
 
         async def poll() -> None:
-            pause = _FIRST_POLL
+            polls = 0
             while self.shown_undos is not None:
-                await asyncio.sleep(pause)
+                await asyncio.sleep(_POLL_BACKOFF.after_retries(polls).total_seconds())
                 if not is_delayed():
                     continue
                 with suppress(CountermandError):  # In an outage, the request itself raises.
                     report = await self.saga_client.status()
                     self._show_recoveries(report, caller)
                     self.show_undos(report, caller)
-                    pause = _FIRST_POLL if report.state is SagaState.COMPENSATING else min(2 * pause, _LONGEST_POLL)
+                    polls = 0 if report.state is SagaState.COMPENSATING else polls + 1
 
         polling = asyncio.create_task(poll())
         try:

@@ -28,6 +28,7 @@ from countermand.runtime.embedded.endpoints import (
 )
 from countermand.runtime.embedded.servers import EmbeddedServer, watched_group
 from countermand.saga.audit.keys import KEY_FILE, create_development_key
+from countermand.saga.model.backoff import Backoff
 from countermand.settings import Settings
 
 IDLE_TIMEOUT = 5.0
@@ -36,8 +37,7 @@ IDLE_TIMEOUT = 5.0
 STAY = b"stay\n"
 """The message by which a client keeps the servers running when no command uses them."""
 
-_MAX_RESTART_DELAY = 10.0
-"""The limit, in seconds, up to which the delay before a restart doubles."""
+_RESTART_BACKOFF = Backoff(0.25, 10)
 
 _STABLE_AFTER = 30.0
 """Seconds for which a server must have run for its next restart to be immediate again."""
@@ -185,15 +185,16 @@ class ServerSupervisor:
     async def _keep_running(self, server: EmbeddedServer, group: int) -> None:
         """Restart a server whenever it exits: immediately at first, then with increasing delays."""
         loop = asyncio.get_running_loop()
-        delay = 0.0
+        restarts = 0
         while server.process is not None:
             started = loop.time()
             code = await server.process.wait()
             if loop.time() - started > _STABLE_AFTER:
-                delay = 0.0
+                restarts = 0
+            delay = _RESTART_BACKOFF.after_retries(restarts - 1).total_seconds() if restarts else 0
             log.warning("%s exited with code %s, restarting in %g s", server.name, code, delay)
             await asyncio.sleep(delay)
-            delay = min(delay * 2 + 0.25, _MAX_RESTART_DELAY)
+            restarts += 1
             await server.start(group)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

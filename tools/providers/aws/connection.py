@@ -27,6 +27,7 @@ from botocore.parsers import ResponseParserError
 from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_pascal
 
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.toolset import bound
@@ -58,8 +59,7 @@ ValueT = TypeVar("ValueT")
 PENDING_DEADLINE = timedelta(minutes=30)
 """How long to wait for a pending change at AWS; most take a minute or two."""
 
-_FIRST_PAUSE_SECONDS = 0.1
-_LONGEST_PAUSE_SECONDS = 5.0
+_POLL_BACKOFF = Backoff(0.1, 5)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -192,12 +192,8 @@ async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> V
     The lists of AWS lag behind, so one empty response does not prove that a resource does not exist.
     """
     # Only the pauses count, so the last read begins after the time is over, however slow the other reads were.
-    seconds_left = within.total_seconds()
-    pause = _FIRST_PAUSE_SECONDS
-    while True:
-        value = await read()
-        if value or seconds_left <= 0:
+    for pause in _POLL_BACKOFF.seconds(total=within.total_seconds()):
+        if value := await read():
             return value
-        await asyncio.sleep(min(pause, seconds_left))
-        seconds_left -= pause
-        pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+        await asyncio.sleep(pause)
+    return await read()
