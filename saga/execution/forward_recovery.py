@@ -162,7 +162,9 @@ class ForwardRecovery:
         try:
             output = await self._send()
         except ActivityError as error:
-            self._record_inner(inner_verdicts_of(error))
+            verdicts = inner_verdicts_of(error)
+            self._record_inner(verdicts)
+            step.restrict_inner_calls(step.inner_rules.after(verdicts))
             if missed_heartbeat(error):
                 self._missed_heartbeats += 1
             return self._fault_of(error, was_adopted=step.call.request != request)

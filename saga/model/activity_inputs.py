@@ -5,9 +5,10 @@ and a result that were too large to pass on.
 """
 
 import re
+from collections.abc import Iterable
 from datetime import timedelta
 from operator import not_
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field
 
@@ -62,12 +63,24 @@ _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending
 RESERVE_LIMIT = "reserve_limit"
 """The tool of the step that counts a purchase against its tenant's daily limit."""
 
+_MAX_SENT = 100
+"""More inner calls are not compared with those of a resend, because each attempt's input adds them to the history."""
+
 
 class InnerCallRules(FrozenModel):
-    """What decides about the declared tools that a call's code calls, as it was when the call was admitted."""
+    """What decides about the declared tools that a call's code calls, as it was when the call was admitted.
+
+    ``sent`` has the tool and the digest of the arguments of each inner call that a failed attempt has reported.
+    """
 
     policy: Policy = Policy()
     is_tainted: bool = False
+    sent: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=not_)
+
+    def after(self, verdicts: Iterable["InnerVerdict"]) -> Self:
+        """The rules for the attempt that follows a failed one with these verdicts."""
+        sent = {*self.sent, *((verdict.tool, verdict.args) for verdict in verdicts)}
+        return self.model_copy(update={"sent": tuple(sorted(sent)) if len(sent) <= _MAX_SENT else ()})
 
 
 class InnerVerdict(FrozenModel):

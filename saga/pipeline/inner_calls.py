@@ -5,6 +5,9 @@ the step around it: it gets a key that is derived from that step's, and its own 
 
 The saga is waiting for the outer call, and can't ask, count or lock in the middle of it. So it sends its policy with
 each attempt, and an inner call is made only if no rule needs the saga. The verdicts return with the attempt's outcome.
+
+An inner key derives from the inner arguments, and not from the order of the calls, which concurrency may change. So a
+resend with a new quote would charge again. It has to repeat a tool's earlier calls before it makes a new one.
 """
 
 import uuid
@@ -91,6 +94,7 @@ class OuterCall(OuterAttempt):
     tool: ToolSpec
     rules: InnerCallRules
     verdicts: deque[InnerVerdict] = field(default_factory=lambda: deque(maxlen=_MAX_VERDICTS), init=False)
+    _repeated: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]], init=False)
     _has_read_untrusted: bool = field(default=False, init=False)
     _violation: ToolDeclarationError | None = field(default=None, init=False)
     _inner_errors: list[Exception] = field(default_factory=list[Exception], init=False)
@@ -108,7 +112,23 @@ class OuterCall(OuterAttempt):
                 self.forbid(inner.name, args, rule)
         self._has_read_untrusted |= inner.untrusted_output
         if is_effect:
+            self._check_unchanged(inner.name, args)
             self.verdicts.append(InnerVerdict(tool=inner.name, args=args, rule="nested"))
+
+    def _check_unchanged(self, inner: str, args: str) -> None:
+        """Refuse a new call while one of an earlier attempt is not repeated: it may be that call, with a new key."""
+        if not self.tool.idempotent or self.tool.resumes:
+            # Then it is not the keys that make a resend safe, but a probe, or the tool's own check of what is missing.
+            return
+        sent = {digest for tool, digest in self.rules.sent if tool == inner}
+        if args in sent:
+            self._repeated.add((inner, args))
+        elif any((inner, digest) not in self._repeated for digest in sent):
+            refusal = (
+                f"tool {self.tool.name!r} was resent, and calls {inner!r} with other arguments, which could have a "
+                f"second effect: pass values that change into {self.tool.name!r}"
+            )
+            self._refuse(InnerVerdict(tool=inner, args=args, rule="nested.changed", refusal=refusal))
 
     @property
     def _is_tainted(self) -> bool:
@@ -150,8 +170,11 @@ class OuterCall(OuterAttempt):
             f"tool {self.tool.name!r} calls the declared tool {inner!r}, whose rule {rule!r} needs a step of its own: "
             f"call it outside of {self.tool.name!r}, or remove the outer declaration"
         )
-        self.verdicts.append(InnerVerdict(tool=inner, args=args, rule=f"nested.{rule}", refusal=refusal))
-        self._violation = ToolDeclarationError(refusal)
+        self._refuse(InnerVerdict(tool=inner, args=args, rule=f"nested.{rule}", refusal=refusal))
+
+    def _refuse(self, verdict: InnerVerdict) -> NoReturn:
+        self.verdicts.append(verdict)
+        self._violation = ToolDeclarationError(verdict.refusal)
         raise self._violation
 
     @override

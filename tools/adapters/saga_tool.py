@@ -10,6 +10,7 @@ graph calls it, LangChain runs it like any other tool. But instead of the user's
 
 import asyncio
 import inspect
+import json
 import sys
 from collections.abc import Awaitable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -384,7 +385,7 @@ class SagaTool(WrappingTool):
     @contextmanager
     def _inner_call(self, outer: OuterAttempt, invocation: ToolInvocation) -> Generator[Call]:
         """Yield an inner call, and record its outcome by this tool's own declaration."""
-        inner = outer.begin(f"{self.name} {as_text(invocation.chosen)}")
+        inner = outer.begin(f"{self.name} {json.dumps(as_json(invocation.chosen), sort_keys=True)}")
         call = invocation.as_call(inner.context)
         already_handled = sys.exception()
         try:

@@ -337,7 +337,7 @@ def test_an_undo_may_refuse_to_erase_a_later_write_of_the_same_value(takes_a_sea
 
     def move_back(call: Call) -> None:
         if writers[-1][0] != call.key:
-            raise ToolRefused("the address was changed since")
+            raise ToolRefused("the address was changed since, which is no ToolDeclarationError")
         agency.rows[1] = writers.pop()[1]
 
     tools = [compensable(undo=move_back, undo_by="fenced_key")(move)]

@@ -236,3 +236,55 @@ def test_the_effect_within_a_read_is_a_step_or_is_not_made(sagas: Countermand, i
         in_block(sagas, look, lambda: 1 / 0, policy=Policy(approvals={"look": "never"} if is_step else {}))
 
     assert diary.requests == ([] if is_step else ["9", "inner undo"])
+
+
+@pytest.mark.parametrize(
+    ("undo_by", "state", "left"),
+    [("key", "compensating", []), ("fenced_key", "compensated", []), ("result", "needs_attention", ["9"])],
+)
+def test_a_resend_does_not_make_an_inner_call_with_other_arguments(
+    sagas: Countermand, undo_by: Any, state: str, left: list[str]
+) -> None:
+    diary = Diary()
+    book = diary.inner()
+
+    @compensable(undo=lambda call: diary.clear(call.step), undo_by=undo_by)
+    def move(idempotency_key: str) -> None:
+        book("10" if diary.requests else "9")
+        if len(diary.requests) == 1:
+            raise ToolUnavailable("the response was lost")
+
+    report = in_block(sagas, move)
+
+    assert (diary.requests, [*diary.slots.values()], report.state) == (["9"], left, state)
+    assert "other arguments" in str(report.cause)
+
+
+def test_a_resend_may_repeat_its_inner_calls_in_any_order_and_then_make_more(sagas: Countermand) -> None:
+    diary = Diary()
+    book = diary.inner()
+    attempts = [["9", "10"], ["10"], ["10", "9", "11"]]
+
+    def code() -> None:
+        for slot in attempts.pop(0):
+            book(slot)
+        if attempts:
+            raise ToolUnavailable("the response was lost")
+
+    report = in_block(sagas, diary.outer(code))
+
+    assert ([*diary.slots.values()], report.state) == (["9", "10", "11"], "committed")
+
+
+def test_the_order_of_a_dict_does_not_change_an_inner_key(sagas: Countermand) -> None:
+    keys: list[str] = []
+
+    @compensable(undo=lambda _: None)
+    def order(items: dict[str, int], idempotency_key: str) -> None:
+        keys.append(idempotency_key)
+        if len(keys) == 1:
+            raise TimeoutError
+
+    in_block(sagas, Diary().outer(lambda: order(dict.fromkeys("ba" if keys else "ab", 1))))
+
+    assert keys == [keys[0]] * 2
