@@ -360,7 +360,7 @@ def _is_response(value: object) -> bool:
     match value:
         case UndoResult() | BaseException() | CompletedProcess():
             return True
-        case object(status_code=int(), headers=_) | object(status=int(), headers=_):
+        case object(status_code=int(), headers=object()) | object(status=int(), headers=object()):
             return True
         case _:
             return inspect.iscoroutine(value)

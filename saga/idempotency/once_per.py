@@ -40,10 +40,6 @@ from countermand.saga.records.claimants import read_copy, write_copy
 from countermand.saga.records.store import SagaRecordStore
 from countermand.saga.recovery.saga_reader import read_report, read_residuals, workflows_of
 
-_PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
-_COPY = "claim/"
-"""The prefix of the id of the workflow that keeps the copy of a claim."""
-
 _PAUSES = tuple(Backoff(0.1).seconds(total=3))
 """Seconds between checks of a saga that has released the lock, and is about to close."""
 

@@ -240,15 +240,17 @@ def test_the_effect_within_a_read_is_a_step_or_is_not_made(sagas: Countermand, i
 
 @pytest.mark.parametrize(
     ("undo_by", "state", "left"),
-    [("key", "compensating", []), ("fenced_key", "compensated", []), ("result", "needs_attention", ["9"])],
+    [("key", "compensating", []), ("fenced_key", "compensated", []), (None, "needs_attention", ["9"])],
 )
 def test_a_resend_does_not_make_an_inner_call_with_other_arguments(
-    sagas: Countermand, undo_by: Any, state: str, left: list[str]
+    sagas: Countermand, undo_by: str | None, state: str, left: list[str]
 ) -> None:
     diary = Diary()
     book = diary.inner()
 
-    @compensable(undo=lambda call: diary.clear(call.step), undo_by=undo_by)
+    options: dict[str, Any] = {"undo_by": undo_by} if undo_by else {}
+
+    @compensable(undo=lambda call: diary.clear(call.step), **options)
     def move(idempotency_key: str) -> None:
         book("10" if diary.requests else "9")
         if len(diary.requests) == 1:
