@@ -160,6 +160,10 @@ class WaitingCaller(ABC):
         else:
             self.send(job)
 
+    def start_in_background(self, job: CallerJob[Any]) -> None:
+        """Begin a job in the caller's context, also if the caller has left."""
+        self._do_in_background(job)
+
     @abstractmethod
     def send(self, message: _Message) -> None:
         """Wake the caller, from any thread."""

@@ -194,6 +194,9 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
             return StepOutput(result=None, failure=failure)
 
     async with _tool_errors(), heartbeats():
+        if call.for_undo:
+            # Another account would take the key for a new one.
+            await check_environment(call)
         args = load(tool.args, step.args)
         try:
             output = await _attempt_call(outer, args, pipeline, is_repeat=step.repeated)
@@ -232,9 +235,9 @@ async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipe
     # A read has no effect, and a fenced provider rejects a request that arrives after its undo.
     may_land_late = not tool.fenced and tool.effect is not EffectKind.READ
     request = AttemptRequest(tool, ToolOperation.CALL, tool.timeout, call, has_rate_slot=True)
-    if not is_repeat:
+    if not is_repeat or call.for_undo:
         # A repeat gets no extra time to start. If it has to wait, that may be for an earlier attempt which hangs at the
-        # provider, and the provider's time counts against the timeout.
+        # provider, and the provider's time counts against the timeout. In a rollback, the caller's loop may be stopped.
         request = replace(request, start_allowance=activity.info().heartbeat_timeout or timedelta())
 
     try:

@@ -183,7 +183,8 @@ async def _run_forward(
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
         task_queue=call.queue,
-        schedule_to_start_timeout=timeouts.pickup if call.queue else None,
+        # A resend for an undo must not wait for a worker until its key has expired.
+        schedule_to_start_timeout=timeouts.pickup if call.queue or call.for_undo else None,
         # The worker enforces the tool's timeout. The rest is its allowance to start the tool's code. With more than the
         # heartbeat timeout, a worker that is cut off could start that code after the attempt was given up.
         start_to_close_timeout=step.tool.timeout + timeouts.heartbeat,

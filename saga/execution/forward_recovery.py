@@ -15,6 +15,9 @@ After a rejection no request is on its way, so only the last part applies. The t
 
 Recovery ends at its deadline, which counts from the call's first fault. The step then fails, and its saga rolls back.
 A saga that is past its pivot can't roll back, so its recovery continues in the background.
+
+A rollback may interrupt the recovery of a call whose undo needs its result. If the call has a key, it is then resent
+only to get that result. Its step has failed by then, and is undone whatever the answer.
 """
 
 import asyncio
@@ -57,7 +60,7 @@ from countermand.saga.model.default_timeouts import (
 from countermand.saga.model.errors import FaultKind
 from countermand.saga.model.reports import CauseKind, CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, EffectKind, ProbeAnswer
-from countermand.saga.model.workflow_helpers import missed_heartbeat, wait_until, workflow_logger
+from countermand.saga.model.workflow_helpers import missed_heartbeat, uninterrupted, wait_until, workflow_logger
 
 NO_RESULT = "it landed, but its result is not known, or is too large"
 
@@ -81,6 +84,7 @@ class _AttemptFault:
         output: The activity's output, if it returned one.
         not_called: Whether the tool's code has not reached its provider, and is run again when its run is resumed.
         is_lost: Whether its worker went silent, so that the tool's code may still run.
+        has_started: False if it was cancelled before a worker took it.
     """
 
     kind: FaultKind
@@ -91,6 +95,7 @@ class _AttemptFault:
     output: StepOutput | None = None
     not_called: bool = False
     is_lost: bool = False
+    has_started: bool = True
 
 
 _MADE_BEFORE_RESET = _AttemptFault(
@@ -119,6 +124,7 @@ class ForwardRecovery:
         self._attempts = 0
         self._unrecognized_errors = 0
         self._may_be_in_progress = False
+        self._may_have_arrived = False
         self._missed_heartbeats = 0
         self._pauses = 0
         # When the deadline began to count, and the client's request for which it counts.
@@ -145,6 +151,8 @@ class ForwardRecovery:
                 self._record_fault(fault)
                 if not await self._recover(fault):
                     await self._conclude(fault)
+                    if self._needs_result_for_undo(fault):
+                        await uninterrupted(self._resend_for_undo(fault))
                     return
                 fault = await self._attempt()
         finally:
@@ -221,7 +229,9 @@ class ForwardRecovery:
         if isinstance(reason, CancelledError):
             # An adoption cancels the activity that is on the lost process's queue.
             kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
-            return _AttemptFault(kind, CauseKind.CANCELLED, "cancelled while it ran")
+            return _AttemptFault(
+                kind, CauseKind.CANCELLED, "cancelled while it ran", has_started=bool(error.started_event_id)
+            )
         if not isinstance(reason, ApplicationError):
             return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error), is_lost=True)
 
@@ -262,6 +272,7 @@ class ForwardRecovery:
         if fault.kind is FaultKind.REJECTED:
             hidden_for = self._tool.visible_within
         else:
+            self._may_have_arrived |= fault.has_started
             self._step.forward.record_request_in_transit(is_lost=fault.is_lost)
             still_running = self._tool.timeout if fault.is_lost else timedelta()
             hidden_for = still_running + self._tool.late_window(self._step.call)
@@ -342,6 +353,9 @@ class ForwardRecovery:
         """Return whether a process can resend the call, and count a resend that only the probe has made safe."""
         if not await self._has_caller():
             return False
+        if evidence.has_key and not evidence.is_key_old and workflow.now() > self._key_expires:
+            # The key has grown old while the run was paused.
+            return decide(await self._gather_evidence()) is RecoveryAction.RESEND
         if evidence.may_have_effect and not evidence.has_key:
             self._step.count_resend()
         return True
@@ -432,12 +446,19 @@ class ForwardRecovery:
         within = (
             self._ledger.options.heal_for if self._is_in_background else max(step.client_options.lease, self._timeout)
         )
+
+        def is_over() -> bool:
+            return not step.client.orphaned or step.scheduling.is_stopped
+
         with suppress(asyncio.CancelledError):
-            await wait_until(
-                lambda: not step.client.orphaned or step.scheduling.is_stopped,
-                within=within,
+            # A pause or a resume starts the wait again, with its own time.
+            while await wait_until(
+                lambda was=step.client.resume_within: is_over() or step.client.resume_within != was,
+                within=step.client.resume_within or within,
                 summary=f"step {step.no} waits for its run",
-            )
+            ):
+                if is_over():
+                    return
 
     def _restart_if_adopted(self) -> None:
         """Give a run that has adopted the call a deadline of its own: it may have started long after the fault."""
@@ -499,6 +520,8 @@ class ForwardRecovery:
     def _is_interrupted(self) -> bool:
         """Whether nothing needs the call to succeed any more."""
         step = self._step
+        if step.call.for_undo:
+            return False
         if step.scheduling.cancelled_by_client or step.client.run_has_ended:
             return True
         if step.irreversible and step.forward.has_unanswered_attempt and self._tool.repeatable:
@@ -506,6 +529,43 @@ class ForwardRecovery:
             return step.scheduling.stopped_by_rollback and step.client.orphaned
         is_cancelled = step.irreversible and self._ledger.is_cancelled_before_pivot
         return step.scheduling.stopped_by_rollback or is_cancelled
+
+    # The result for an undo.
+
+    def _needs_result_for_undo(self, fault: _AttemptFault) -> bool:
+        """Whether a keyed call has failed only because its run has stopped, and its undo lacks the result."""
+        step = self._step
+        tool = self._tool
+        if not tool.idempotent or tool.undo is None or tool.is_restorable or tool.undoes_by_key or self._ledger.pivoted:
+            return False
+        # A call that its provider has accepted as pending has had its answer.
+        is_unanswered = step.forward.outcome is CallOutcome.UNKNOWN and step.call.reference is None
+        has_lost_caller = fault.not_called or step.client.orphaned or step.client.is_unreachable
+        return is_unanswered and self._may_have_arrived and (self._is_interrupted or has_lost_caller)
+
+    async def _resend_for_undo(self, fault: _AttemptFault) -> None:
+        """Resend a failed call with its key, until it has an answer or another recovery timeout has passed."""
+        step = self._step
+        step.resend_for_undo(on_any_worker=step.client.is_unreachable)
+        self._began = workflow.now()
+        self._pauses = 0
+        self._unrecognized_errors = 0
+        while self._has_attempts_left and self._unrecognized_errors < MIN_ATTEMPTS and not limit_reached(steps=0):
+            pause = self._next_pause(fault.retry_after)
+            if pause is None:
+                return
+            await self._sleep(pause, wakes_on_adoption=False)
+            if workflow.now() > self._key_expires:
+                return
+            latest = await self._attempt()
+            if latest is None:
+                # The step stays failed: a saga that keeps its finished calls must not keep this one.
+                step.forward.revise_outcome(CallOutcome.UNKNOWN)
+                step.stop_polling()
+                return
+            fault = latest
+            self._record_fault(fault)
+            step.resend_for_undo(on_any_worker=fault.not_called or step.client.is_unreachable)
 
     # The end.
 

@@ -366,6 +366,11 @@ class SagaStep:
         self.undo = UndoState()
         self.stop_polling()
 
+    def resend_for_undo(self, *, on_any_worker: bool) -> None:
+        """Mark the further attempts as made only for the undo, which needs their result."""
+        queue = None if on_any_worker else self.call.queue
+        self.call = self.call.model_copy(update={"for_undo": True, "queue": queue})
+
     def isolate_failure(self) -> None:
         """Have the executor undo only this step if it fails, and not the whole saga."""
         self.tool = replace(self.tool, on_failure="continue")

@@ -132,12 +132,14 @@ class ClientProcessState:
         is_unreachable: The process takes no more tasks.
         run_has_ended: The call's run waits only for the outcome of an attempt that already started.
         orphaned: The process no longer waits for the call, and no other process has sent it again.
+        resume_within: While the saga is paused, how long its run has to resume.
     """
 
     activities_sent: int = 0
     is_unreachable: bool = False
     run_has_ended: bool = False
     orphaned: bool = False
+    resume_within: timedelta | None = None
 
     def count_activity(self) -> None:
         """Count an activity. The process detects a lost one by the gap in these numbers."""
@@ -154,6 +156,10 @@ class ClientProcessState:
     def orphan(self) -> None:
         """Record that the process is lost while the call runs."""
         self.orphaned = True
+
+    def await_resume(self, within: timedelta | None) -> None:
+        """Record that the call's run has paused for this long; or with None, that it was resumed."""
+        self.resume_within = within
 
     def adopt(self) -> None:
         """Record that a live process sent the call again."""

@@ -385,7 +385,8 @@ async def _close_forward(
     is_lost = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT and not _was_not_taken(event)
     if not call.given.repeated and not is_unconfirmed:
         return _change(step, lost_attempt=is_lost)
-    outcome = CallOutcome.UNKNOWN if step.outcome is CallOutcome.REFUSED else step.outcome
+    # A call that is resent for its undo has failed already, and only gains its result.
+    outcome = CallOutcome.UNKNOWN if step.outcome is CallOutcome.REFUSED or step.call.for_undo else step.outcome
     return _change(step, outcome=outcome, stray_attempt=True, lost_attempt=is_lost or call.follows_lost_attempt)
 
 

@@ -149,6 +149,7 @@ class StepContext(FrozenModel):
         execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
         resends: How often the call was resent without a key, because its probe did not find it.
+        for_undo: Whether the call is resent only because its undo needs the result; for internal use.
         principal: The user and tenant on whose behalf it runs.
         started_by: Who has started the saga, if not its principal, as for a line of an operator's batch.
         session: The conversation, if there is one.
@@ -176,6 +177,7 @@ class StepContext(FrozenModel):
     execution: str = Field(default="", exclude_if=lambda execution: not execution)
     attempt: int = Field(default=1, ge=1)
     resends: int = Field(default=0, exclude_if=lambda resends: not resends)
+    for_undo: bool = Field(default=False, exclude_if=lambda for_undo: not for_undo)
     principal: OnBehalfOf = ANONYMOUS
     started_by: Principal | None = Field(default=None, exclude_if=lambda starter: starter is None)
     session: str | None = None

@@ -226,6 +226,8 @@ class ApplicationSaga:
         self._apply_state_delta(pause.notes)
         self._learn(pause.seen)
         self._lease.pause(pause.deadline, for_message=pause.for_message)
+        if pause.deadline is not None:
+            self._calls.record_pause(pause.deadline)
 
     @workflow.update(name="countermand.resume")
     async def resume(self, request: ResumeRequest) -> ResumeState:

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import NamedTuple
 
 from temporalio import workflow
@@ -162,6 +163,12 @@ class ClientCallTable:
         """Record that the client is gone. The steps that were running in its process wait for another client."""
         for step in self._running_in_client():
             step.client.orphan()
+            step.client.await_resume(None)
+
+    def record_pause(self, resume_within: timedelta) -> None:
+        """Record how long the steps that need the client's process wait for its run to be resumed."""
+        for step in self._running_in_client():
+            step.client.await_resume(resume_within)
 
     def record_client_left(self) -> None:
         """Record that the client's run has ended, so that it runs no further attempt."""

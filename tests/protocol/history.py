@@ -122,6 +122,7 @@ class _Reader:
         self._keys_of_parts: set[str] = set()
         self._continued: set[int] = set()
         self._with_stray_attempt: set[int] = set()
+        self._resent_for_undo: set[int] = set()
         self._check_failed = False
         self._only_undoes = any(step.call for step in begun.steps)
 
@@ -168,6 +169,8 @@ class _Reader:
             given = await decode(self._converter, task.input, StepInput)
             note = self._with_stray_attempt.add if given.repeated or given.if_lost else self._with_stray_attempt.discard
             note(given.call.step_no - 1)
+            if given.call.for_undo:
+                self._resent_for_undo.add(given.call.step_no - 1)
             self._keys_of_parts.add(undo_key_of(given.call.step_key, f":part:{given.call.attempt}"))
         if event.event_id in self._continued:
             self._continue_call(event)
@@ -264,6 +267,9 @@ class _Reader:
 
     def _answered(self, no: int, outcome: Call) -> None:
         """The last attempt at a call has ended. Its refusal says nothing of an earlier one that got no answer."""
+        if no in self._resent_for_undo:
+            # The step has failed already, and the answer only tells its undo what to remove.
+            outcome = "unknown"
         self._trace.answered(no, "unknown" if outcome == "refused" and no in self._with_stray_attempt else outcome)
 
     async def _close_undo(self, no: int, event: HistoryEvent, *, success: bool) -> None:

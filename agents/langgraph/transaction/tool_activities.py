@@ -123,6 +123,11 @@ class AttemptDispatcher:
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         """Stand in for the tool's function in the activity: offer the attempt to the caller, and await its result."""
+        if step.for_undo:
+            # The rollback needs this attempt, so neither ``close`` nor the caller's leaving withdraws it.
+            resend = replace(self._attempt(step), threads=threads_of_attempt(), is_concurrent=True)
+            self._caller.start_in_background(resend)
+            return await await_call(resend.outcome, resend.started, resend.interrupt)
         if self._closed:
             raise NotCalled(CALLER_LEFT)
         attempt = replace(self._attempt(step), threads=threads_of_attempt())

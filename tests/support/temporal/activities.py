@@ -125,6 +125,8 @@ def as_activity_error(result: ActivityResolution, activity_id: str, activity_typ
         failure = Failure(message=message, cause=result.failed.failure, activity_failure_info=info)
         return ActivityResolution(failed=Failed(failure=failure))
     if result.HasField("cancelled"):
+        # The workflow only asks whether there is such an event. ``CANCELLED`` comes from no worker.
+        info.started_event_id = int(result is not CANCELLED)
         failure = Failure(message=message, cause=result.cancelled.failure, activity_failure_info=info)
         return ActivityResolution(cancelled=Cancellation(failure=failure))
     return result

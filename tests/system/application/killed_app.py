@@ -82,7 +82,12 @@ def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 
 
-sagas = Countermand(bare, probed, keyed, name="killed")
+@compensable(undo=lambda call: _cancel(call.result), lands_within=NO_DELAY, visible_within=NO_DELAY)
+def resent(what: str, idempotency_key: str) -> str:
+    return _book(what, idempotency_key, "once")
+
+
+sagas = Countermand(bare, probed, keyed, resent, name="killed")
 
 
 @wrap_tool_call
@@ -98,7 +103,7 @@ def run(application: Countermand, case: Case, folder: Path, *, resume: bool) -> 
     model = Scripted(script=[f"{case.tool}:{folder / what}" for what in ("flight", "hotel")])
     middleware: list[Any] = [_around]
     with SqliteSaver.from_conn_string(str(folder / "threads.db")) if case.durability else nullcontext() as saver:
-        agent: Any = create_agent(model, [bare, probed, keyed], middleware=middleware, checkpointer=saver)
+        agent: Any = create_agent(model, [bare, probed, keyed, resent], middleware=middleware, checkpointer=saver)
         agent = application.wrap(agent, principal=Principal(user=case.name))
         if not resume:
             agent.invoke(GO, THREAD, interrupt_before=["model"] if saver else None)

@@ -30,7 +30,7 @@ from tests.system.application.killed_app import Case
 CASES = [
     Case(tool, call, moment, *ending)
     for tool, call, moment, ending in product(
-        ("bare", "probed", "keyed"),
+        ("bare", "probed", "keyed", "resent"),
         ("flight", "hotel"),
         ("before", "begun", "landed", "after"),
         # "exit" loses every checkpoint of the run, which "async" does only by chance.
@@ -45,6 +45,7 @@ SAMPLE = [
     Case("probed", "hotel", "begun", "async", resumed=True),
     Case("keyed", "hotel", "before", "async", resumed=True),
     Case("keyed", "hotel", "landed", "async", resumed=True),
+    Case("resent", "hotel", "landed", None, resumed=False),
 ]
 """Each kind of tool, call, moment and checkpoint, and each ending."""
 
