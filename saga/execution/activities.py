@@ -561,7 +561,8 @@ async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPi
         args = recorded_args(tool, step.args)
         # "Not found" counts only if ``read`` has found the object before. An update's probe is its ``read``.
         creation = tool.tracking if was_read and not tool.is_restorable else None
-        if creation and await creation.after(call, args, recorded_result(tool, step.result)) is None:
+        result = recorded_result(tool, step.result) if creation else None
+        if creation and result is not None and await creation.after(call, args, result) is None:
             return True
         return await finds_effect(tool, call, args) is False
 

@@ -22,6 +22,8 @@ from tests.support.own_graphs import GO, THREAD, Scripted
 
 LEASE = timedelta(seconds=8)
 NO_DELAY = timedelta(milliseconds=100)
+TIMEOUT = timedelta(seconds=3)
+"""The attempt of a killed process counts as running for this long."""
 kill_at: list[str] = []
 
 
@@ -71,18 +73,23 @@ def bare(what: str) -> str:
 
 
 @compensable(
-    undo=lambda call: _cancel(call.result), probe=_find, probe_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY
+    undo=lambda call: _cancel(call.result),
+    probe=_find,
+    probe_by="key",
+    lands_within=NO_DELAY,
+    visible_within=NO_DELAY,
+    timeout=TIMEOUT,
 )
 def probed(what: str, call: StepContext) -> str:
     return _book(what, call.key, uuid.uuid4().hex)
 
 
-@compensable(undo=_cancel_by_key, undo_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY)
+@compensable(undo=_cancel_by_key, undo_by="key", lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT)
 def keyed(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 
 
-@compensable(undo=lambda call: _cancel(call.result), lands_within=NO_DELAY, visible_within=NO_DELAY)
+@compensable(undo=lambda call: _cancel(call.result), lands_within=NO_DELAY, visible_within=NO_DELAY, timeout=TIMEOUT)
 def resent(what: str, idempotency_key: str) -> str:
     return _book(what, idempotency_key, "once")
 
