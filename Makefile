@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-network test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
 
 help:
 	@grep -hE '^([a-z-]+:.*## |##@ )' $(MAKEFILE_LIST) | sed -e 's/^[a-z]/  &/' -e 's/:.*## /\t/' -e 's/^##@ //' | expand -t 21
@@ -127,6 +127,9 @@ $(KUBERNETES): | .venv/.created
 test-kubernetes: $(DEV) $(KUBERNETES) ## on a real API server from conda-forge: apply deploy/kubernetes, and revoke sagas
 	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python -m pytest -v --timeout 300 tests/kubernetes/api_server.py \
 		tests/kubernetes/revocations.py
+
+test-network: $(DEV) ## 100 orders without keys through real packet loss (needs Linux and iproute2; 6 minutes)
+	$(BIN)/python -m pytest -vs --timeout 1200 tests/network/packet_loss.py
 
 test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \

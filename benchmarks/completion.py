@@ -1,8 +1,8 @@
 """How often an order completes exactly once through one transient fault, with and without Countermand.
 
-Each order makes three writes at a real HTTP server, whose state is the judge. One write meets one of the faults of the
-LIMBO benchmark, or a refused connection, HTTP 429, a lagging read, a killed process or an outage of the model. All
-delays are real, and no tool declares ``late_calls_within``, so a run takes about ten minutes, mostly waiting.
+Each order makes three writes at a real HTTP server, whose state is the judge. One write meets one of the faults in
+``completion_provider.py``, which include those of the LIMBO benchmark. All delays are real, and no tool declares
+``lands_within`` or ``visible_within``, so a run takes about 20 minutes, mostly waiting.
 
 Every contender runs the same agent in a process of its own, with a checkpointer, and resumes its orders after the kill.
 Plain LangGraph sends each tool call's id as its key. Countermand's agent has the retry middleware too.
@@ -19,15 +19,16 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
-from completion_app import CONTENDERS, KINDS, Contender, Ending, orders_of
-from completion_chart import Outcome, chart
-from completion_provider import Fault, Provider
+from completion_app import BETWEEN_STARTS, CONTENDERS, KINDS, Contender, Ending
+from completion_chart import HEADINGS, Outcome, chart
+from completion_provider import KILLS, WRITES, Fault, Order, Provider
 from keys import create_keys
 
 from countermand.settings import Settings
-from countermand.testing.servers import temporal_local
+from countermand.testing.servers import new_namespace
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs/concepts/evidence.md"
@@ -44,6 +45,9 @@ _LONGEST_START = 180
 
 def judge(ending: Ending, copies: Sequence[int]) -> Outcome:
     """Judge an order by what its user was told, and by how many copies of each part its provider has."""
+    if min(copies) < 0:
+        # An equal order has lost its effect, or has not got it.
+        return Outcome.FALSE_REPORT
     if ending == "needs_attention":
         return Outcome.REPORTED
     if ending == "committed":
@@ -55,50 +59,65 @@ def judge(ending: Ending, copies: Sequence[int]) -> Outcome:
     return Outcome.FALSE_REPORT if ending == "compensated" else Outcome.LEFT_BEHIND
 
 
-async def run_contender(
-    contender: Contender, settings: Settings, folder: Path, rounds: int
-) -> dict[str, Counter[Outcome]]:
-    """Run a contender's orders, and count them by kind of tool. A request delivered twice is counted apart."""
-    orders = orders_of(rounds)
-    endings = folder / f"{contender.name}.json"
+def settings_in(folder: Path) -> Settings:
+    """Create a state folder and a namespace, since the contenders must not share their locks."""
+    folder.mkdir(parents=True)
+    create_keys(folder)
+    host, namespace = new_namespace()
+    return Settings(temporal_host=host, namespace=namespace, state_folder=folder)
+
+
+async def run_orders(contender: Contender, orders: list[Order], folder: Path) -> dict[str, Counter[Outcome]]:
+    """Run orders in one process, and count their outcomes. A request delivered twice is counted apart."""
+    settings = settings_in(folder)
+    plan, endings = folder / "orders.json", folder / "endings.json"
+    plan.write_text(json.dumps(orders), "utf-8")
     with Provider(orders) as provider:
         program = [sys.executable, Path(__file__).with_name("completion_app.py"), contender.name, provider.url]
-        arguments = [str(rounds), folder / f"{contender.name}.db", endings]
+        arguments = [plan, folder / "threads.db", endings]
         environment = os.environ | settings.environment
 
         # The first process has only the orders that it is killed in, since a kill is a fault of every running order.
-        victim = await asyncio.create_subprocess_exec(*program, *arguments, "victim", env=environment)
-        are_all_held = await asyncio.to_thread(provider.all_held.wait, _LONGEST_START)
-        victim.send_signal(signal.SIGKILL)
-        await victim.wait()
-        if not are_all_held:
-            sys.exit(f"the orders of {contender.name} have not reached their kill in time: use an idle machine")
+        if any(order.fault in KILLS for order in orders):
+            victim = await asyncio.create_subprocess_exec(*program, *arguments, "victim", env=environment)
+            are_all_held = await asyncio.to_thread(provider.all_held.wait, _LONGEST_START)
+            victim.send_signal(signal.SIGKILL)
+            await victim.wait()
+            if not are_all_held:
+                sys.exit(f"the orders of {contender.name} have not reached their kill in time: use an idle machine")
 
         survivor = await asyncio.create_subprocess_exec(*program, *arguments, "survivor", env=environment)
         if await survivor.wait():
             sys.exit(f"{contender.name} has failed")
         await asyncio.to_thread(provider.drain)
 
-    print(f"{contender.title}: done", file=sys.stderr)
+    print(f"{contender.title}, {orders[0].kind}: done", file=sys.stderr)
     ended: dict[str, Ending] = json.loads(endings.read_text("utf-8"))
     counts: dict[str, Counter[Outcome]] = {}
     for order in orders:
         row = f"{order.kind}, delivered twice" if order.fault is Fault.DELIVERED_TWICE else order.kind
         outcome = judge(ended[order.id], provider.copies_of(order))
+        if ended.get(order.twin, "committed") != "committed":
+            sys.exit(f"{contender.name} has failed {order.twin}, which has met no fault")
         counts.setdefault(row, Counter())[outcome] += 1
         if contender.is_wrapped and outcome is not Outcome.EXACTLY_ONCE:
             print(f"{contender.name} {order.id}: {ended[order.id]} {provider.copies_of(order)}", file=sys.stderr)
     return counts
 
 
-async def measure(rounds: int) -> Results:
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        create_keys(folder)
-        async with temporal_local() as client:
-            host = client.service_client.config.target_host
-            settings = Settings(temporal_host=host, namespace=client.namespace, state_folder=folder)
-            counts = await asyncio.gather(*(run_contender(each, settings, folder, rounds) for each in CONTENDERS))
+async def run_contender(contender: Contender, orders: list[Order], folder: Path) -> dict[str, Counter[Outcome]]:
+    """Start one kind of tool after the other. Resuming all killed orders at once would overload a small machine."""
+    running: list[asyncio.Task[dict[str, Counter[Outcome]]]] = []
+    for kind in KINDS:
+        of_kind = [order for order in orders if order.kind == kind]
+        running.append(asyncio.create_task(run_orders(contender, of_kind, folder / kind)))
+        await asyncio.sleep(len(of_kind) * BETWEEN_STARTS)
+    return {row: outcomes for counts in await asyncio.gather(*running) for row, outcomes in counts.items()}
+
+
+async def measure(orders: list[Order]) -> Results:
+    with tempfile.TemporaryDirectory() as folder:
+        counts = await asyncio.gather(*(run_contender(each, orders, Path(folder, each.name)) for each in CONTENDERS))
     return dict(zip(CONTENDERS, counts, strict=True))
 
 
@@ -119,23 +138,28 @@ def publish(results: Results) -> None:
     PAGE.write_text(f"{before}{BEGIN}\n\n{table(results, KINDS)}\n\n{END}{after}", "utf-8")
 
     # The chart compares the defaults with the strongest set-up without Countermand.
-    shown = [contender for contender in results if contender.retries and contender.recovery_seconds is None]
-    bars = {kind: {contender.title: results[contender][kind] for contender in shown} for kind in KINDS}
+    shown = [contender for contender in results if contender.retries]
+    bars = {kind: {contender.title: results[contender][kind] for contender in shown} for kind in HEADINGS}
     CHART.write_text(chart(bars), "utf-8")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, epilog="Example: python benchmarks/completion.py --rounds 2")
     parser.add_argument("--rounds", type=int, default=1, help="how often each fault strikes each write of each tool")
+    parser.add_argument("--faults", nargs="+", type=Fault, choices=Fault, default=[*Fault], help="only these")
     parser.add_argument("--json", action="store_true", help="print the counts as JSON")
     parser.add_argument("--publish", action="store_true", help="write the README's chart and the page's table")
     options = parser.parse_args()
-    print(f"{len(orders_of(options.rounds))} orders for each of {len(CONTENDERS)} contenders", file=sys.stderr)
-    results = asyncio.run(measure(options.rounds))
+    if options.publish and options.faults != [*Fault]:
+        parser.error("--publish needs all faults")
+    faults: list[Fault] = options.faults
+    orders = [Order(*values) for values in product(KINDS, faults, range(WRITES), range(options.rounds))]
+    print(f"{len(orders)} orders for each of {len(CONTENDERS)} contenders", file=sys.stderr)
+    results = asyncio.run(measure(orders))
     if options.json:
         print(json.dumps({contender.title: counts for contender, counts in results.items()}))
     else:
-        print(table(results, [*KINDS, *(f"{kind}, delivered twice" for kind in KINDS)]))
+        print(table(results, [*results[CONTENDERS[0]]]))
     if options.publish:
         publish(results)
 

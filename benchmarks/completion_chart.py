@@ -28,9 +28,10 @@ _COLOURS = {
     Outcome.LEFT_BEHIND: ("#cc79a7", "#000"),
     Outcome.FALSE_REPORT: ("#000", "#fff"),
 }
-_HEADINGS = {
+HEADINGS = {
     "key": "The service accepts idempotency keys",
     "probe": "No key, but a created object can be looked up",
+    "irreversible": "The same, and the writes can't be undone",
     "read": "No key, but an updated object can be read",
     "nothing": "No key, and no lookup",
 }
@@ -38,7 +39,7 @@ _HEADINGS = {
 # In pixels.
 _WIDTH = 810
 _MARGIN = 16
-_BAR_LEFT = 180
+_BAR_LEFT = 245
 _BAR_WIDTH = _WIDTH - _BAR_LEFT - _MARGIN
 _BAR_HEIGHT = 22
 _LINE_HEIGHT = 26
@@ -50,7 +51,7 @@ def chart(bars: Bars) -> str:
     shapes = [f'<text x="{_MARGIN}" y="26" font-size="16">How an order ends if it meets one transient fault</text>']
     top = 44
     for kind, by_contender in bars.items():
-        shapes.append(f'<text x="{_MARGIN}" y="{top + 17}" font-weight="bold">{_HEADINGS[kind]}</text>')
+        shapes.append(f'<text x="{_MARGIN}" y="{top + 17}" font-weight="bold">{HEADINGS[kind]}</text>')
         top += _LINE_HEIGHT
         for contender, counts in by_contender.items():
             shapes += _bar(contender, counts, top)
