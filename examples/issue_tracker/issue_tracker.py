@@ -22,8 +22,8 @@ api = httpx.Client(
     timeout=30,
 )
 
-# Only for a server on this machine. Over a network, remove it: TCP can deliver a request two minutes late.
-ON_LOOPBACK = timedelta(seconds=2)
+# The server has no queue and no replica, so it applies and shows a write at once.
+MOMENT = timedelta(seconds=1)
 
 
 def get(path: str) -> Json | None:
@@ -62,8 +62,8 @@ updates_issue = restorable(
     write=lambda call: send("PATCH", issue_path(call), **call.value),
     sets=lambda call: {name: value for name, value in call.args.items() if name in EDITABLE and value is not None},
     locks=ISSUE_LOCK,
-    lands_within=ON_LOOPBACK,
-    visible_within=ON_LOOPBACK,
+    lands_within=MOMENT,
+    visible_within=MOMENT,
 )
 
 
@@ -90,8 +90,8 @@ def read_labels(call: Call) -> Json | None:
     write=lambda call: send("PUT", f"{issue_path(call)}/labels", **call.value),
     sets=lambda call: {"labels": sorted(call.args["labels"])},
     locks=ISSUE_LOCK,
-    lands_within=ON_LOOPBACK,
-    visible_within=ON_LOOPBACK,
+    lands_within=MOMENT,
+    visible_within=MOMENT,
 )
 def set_labels(repo: str, number: int, labels: list[str]) -> None:
     """Replace the labels of an issue."""
@@ -115,8 +115,8 @@ def read_access(call: Call) -> Json | None:
     delete=lambda call: send("DELETE", access_path(call)),
     sets=lambda call: {"permission": call.args["permission"]},
     locks="access:{args.repo}:{args.user}",
-    lands_within=ON_LOOPBACK,
-    visible_within=ON_LOOPBACK,
+    lands_within=MOMENT,
+    visible_within=MOMENT,
 )
 def grant(repo: str, user: str, permission: Literal["read", "write"]) -> None:
     """Let a user read or write a repository."""
@@ -159,8 +159,8 @@ def delete_issue(call: Call[Json]) -> None:
     probe=find_issue,
     probe_by="key",
     read=read_new_issue,
-    lands_within=ON_LOOPBACK,
-    visible_within=ON_LOOPBACK,
+    lands_within=MOMENT,
+    visible_within=MOMENT,
 )
 def open_issue(repo: str, title: str, step: StepContext) -> Json:
     """Open an issue."""
@@ -185,8 +185,8 @@ def delete_comment(call: Call[Json]) -> None:
     probe=find_comment,
     probe_by="key",
     read=read_comment,
-    lands_within=ON_LOOPBACK,
-    visible_within=ON_LOOPBACK,
+    lands_within=MOMENT,
+    visible_within=MOMENT,
 )
 def comment(repo: str, number: int, body: str, step: StepContext) -> Json:
     """Comment on an issue."""

@@ -361,6 +361,8 @@ def _show_step_details(detail: SagaDetail) -> None:
     for step in detail.steps:
         if step.call.locks:
             console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
+        if step.call.resends:
+            console.print(f"resends of step {step.no} without a key: {step.call.resends}")
         if step.vouched_by:
             console.print(f"step {step.no}: {step.vouched_by} has vouched that its effect is gone")
     for repeat in detail.repeated:
