@@ -72,7 +72,7 @@ _MAY_BE_ANOTHER_CALL = (
     "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
 )
 
-_NEEDS = {"probe_by": "probe", "resumes": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
+_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
 """The options that would do nothing without another one."""
 
 

@@ -138,7 +138,7 @@ async def verified_undo(
 
 
 def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
-    return UndoOutput(**{**dict(undone), "evidence": evidence})
+    return UndoOutput.model_validate({**dict(undone), "evidence": evidence})
 
 
 async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
@@ -152,10 +152,10 @@ async def _finds_before_undo(tool: ToolSpec, call: StepContext, args: BaseModel,
 async def _finds_after_undo(tool: ToolSpec, call: StepContext, args: BaseModel, *, within: float) -> bool | None:
     """Like ``finds_effect``, but while the probe finds the effect, it is asked again for up to ``within`` seconds."""
     for pause in _PROBE_BACKOFF.seconds(total=within):
-        if not (found := await finds_effect(tool, call, args)):
+        if not (found := await finds_effect(tool, call, args, only_own=True)):
             return found
         await asyncio.sleep(pause)
-    return await finds_effect(tool, call, args)
+    return await finds_effect(tool, call, args, only_own=True)
 
 
 async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, only_own: bool = False) -> bool | None:

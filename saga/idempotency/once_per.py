@@ -17,7 +17,7 @@ effect before its result is reused. If the effect is gone, the action is free.
 import asyncio
 from collections.abc import Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 
 from temporalio import activity
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
@@ -135,7 +135,8 @@ class ActionFinder:
         is_shared = tool is not None and tool.name in served_tools()
         if tool is None or not (is_shared or step.call.principal.user == action.user):
             return done
-        asked_at = datetime.now(UTC)
+        # Both times are Temporal's: a worker whose clock runs ahead would end the wait too early.
+        asked_at = activity.info().started_time
         if recorded.ended is None or not await is_effect_gone(tool, step, self._pipeline):
             return done
         visible_from = recorded.ended + tool.visible_within

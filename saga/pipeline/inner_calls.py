@@ -126,7 +126,7 @@ class OuterCall(OuterAttempt):
         elif any((inner, digest) not in self._repeated for digest in sent):
             refusal = (
                 f"tool {self.tool.name!r} was resent, and calls {inner!r} with other arguments, which could have a "
-                f"second effect: pass values that change into {self.tool.name!r}"
+                f"second effect: pass values that change into it, or declare resumes=True if it skips what is done"
             )
             self._refuse(InnerVerdict(tool=inner, args=args, rule="nested.changed", refusal=refusal))
 

@@ -11,7 +11,6 @@ from countermand.saga.history.temporal_queries import StoredData, if_found, read
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.types import StepContext
-from countermand.saga.records.store import SagaRecordStore
 
 _COPY = "claim/"
 """The prefix of the id of the workflow that keeps the copy of a claim."""
@@ -42,6 +41,8 @@ async def is_superseded(client: Client, call: StepContext) -> bool:
 
     An undo that finds its booking by the guest and the time would now cancel the later call's.
     """
+    from countermand.saga.records.store import SagaRecordStore  # noqa: PLC0415 - SQLAlchemy would slow every import
+
     name = next((lock for lock in call.locks if lock.startswith(ACTION)), None)
     records = closed_sagas_of(client)
     if name is None or not isinstance(records, SagaRecordStore):

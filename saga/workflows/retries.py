@@ -33,7 +33,6 @@ from countermand.saga.model.serialization import load
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject
-from countermand.saga.model.workflow_helpers import recorded_flag
 from countermand.saga.policy.calls import parse_arguments, stored_arguments
 
 
@@ -85,8 +84,7 @@ class CommittedCalls:
 async def calls_of_earlier_attempt() -> CommittedCalls | None:
     """Return what an earlier attempt has committed; None if a new saga may run. Raises ``ApplicationError``."""
     info = workflow.info()
-    # The flag keeps a retry that began under an earlier release replayable.
-    if info.attempt == 1 or not info.continued_run_id or not recorded_flag("retry: earlier saga", value=True):
+    if info.attempt == 1 or not info.continued_run_id:
         return None
     # Retried without a limit: no call is safe without the answer.
     earlier = await workflow.execute_activity(

@@ -28,6 +28,7 @@ MOMENT = timedelta(milliseconds=200)
 KEYED = {"compensable.undo_by": "key"}
 FENCED = {"compensable.undo_by": "fenced_key"}
 ONE_ATTEMPT = {"max_attempts": 1}
+PROMPT = {"lands_within": MOMENT, "visible_within": MOMENT}
 PRICED = {"price": provider.price}
 
 NOBODY_APPROVES = Policy(approval_within=MOMENT)
@@ -79,11 +80,13 @@ def is_not_watched(trial: Trial) -> bool:
     return trial.account.undos == ["down"] and trial.report is not None and not trial.report.residuals
 
 
-def is_watched_briefly(trial: Trial) -> bool:
-    if trial.report is None or not trial.account.undos:
-        return False
-    soon = datetime.now(UTC) + timedelta(minutes=1)
-    return all((residual.watched_until or soon) <= soon for residual in trial.report.residuals)
+def is_watched_for_hours(trial: Trial) -> bool:
+    later = datetime.now(UTC) + timedelta(hours=1)
+    return trial.report is not None and any((each.watched_until or later) > later for each in trial.report.residuals)
+
+
+def is_resumed(trial: Trial) -> bool:
+    return trial.account.calls == ["half", "half"] and not trial.account.undos
 
 
 def is_overtaken(trial: Trial) -> bool:
@@ -207,7 +210,18 @@ _EXECUTION = [
 _GUARANTEES = [
     not_for_reads("idempotent", True, "tool:down", calls("down", "down", "down"), given={"max_attempts": 3}),
     not_for_reads("classify", lambda _: "busy", "tool:busy", calls("busy", "busy")),
-    not_for_reads("lands_within", MOMENT, "tool:down", is_watched_briefly, given_effect=KEYED | ONE_ATTEMPT),
+    not_for_reads(
+        "lands_within", timedelta(hours=2), "tool:down", is_watched_for_hours, given_effect=KEYED | ONE_ATTEMPT
+    ),
+    not_for_reads(
+        "visible_within", timedelta(hours=2), "tool:down", is_watched_for_hours, given_effect=KEYED | ONE_ATTEMPT
+    ),
+    of_effect(
+        "compensable.resumes", True, "tool:half", is_resumed, given={"compensable.probe": provider.probe} | PROMPT
+    ),
+    of_irreversible(
+        "irreversible.resumes", True, "tool:half", is_resumed, given={"irreversible.probe": provider.probe} | PROMPT
+    ),
     of_effect("compensable.undo_by", "fenced_key", "tool:down", is_not_watched, given=KEYED | ONE_ATTEMPT),
 ]
 

@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -27,6 +28,7 @@ from countermand import Countermand, CountermandError, Policy, SagaReport, SagaR
 from countermand.agents.chat.served_graph import ServedGraph
 from countermand.saga import workflow_saga
 from countermand.saga.model.toolset import served_tools
+from countermand.saga.model.types import SagaOptions
 from tests.integration.options.provider import Account, accounts
 from tests.integration.options.tools import in_thread, section, undecorated
 from tests.support.own_graphs import Scripted, chain
@@ -61,7 +63,7 @@ class OwnWorkflow:
     @workflow.run
     async def run(self, plan: Plan) -> SagaReport:
         try:
-            async with workflow_saga(policy=plan.policy) as saga:
+            async with workflow_saga(SagaOptions(retransmission_time=timedelta()), policy=plan.policy) as saga:
                 for (step,) in plan.groups():
                     with suppress(ToolUnavailable):
                         await saga.run(served_tools()[step.tool], step.args)

@@ -7,7 +7,8 @@ from datetime import timedelta
 
 from langgraph.types import interrupt
 
-from countermand import Call, FrozenModel, Money, ToolRefused, ToolUnavailable
+from countermand import Call, FrozenModel, Money, ProbeResult, ToolRefused, ToolUnavailable
+from countermand.tools import ProbeAnswer
 
 CODE = "voucher-4711"
 PRICE = Money(amount=100, currency="eur")
@@ -69,7 +70,7 @@ class Account:
             raise _TooManyRequests
 
         self._apply(what)
-        if what == "lost":
+        if what == "lost" or self.calls == ["half"]:
             raise ToolUnavailable("no answer")
         return Receipt(code=CODE, price=PRICE)
 
@@ -110,9 +111,11 @@ def undo(call: Call) -> None:
     _account_of(call).undo(call.args["what"])
 
 
-def probe(call: Call) -> bool:
+def probe(call: Call) -> object:
     account = _account_of(call)
     account.probes += 1
+    if account.calls == ["half"] and account.effects:
+        return ProbeResult(ProbeAnswer.INCOMPLETE)
     return call.args["what"] in account.effects
 
 

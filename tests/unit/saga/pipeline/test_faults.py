@@ -21,8 +21,6 @@ from countermand.saga.pipeline.http_and_network_errors import classify, retry_af
 from countermand.tools.raised_errors import ToolErrorClassifier
 from tests.support.sdk_errors import CLIENTS, NO_ANSWER, Provider, open_provider, with_httpx
 
-AT_ONCE = timedelta(milliseconds=10)
-
 
 def with_urllib(url: str) -> None:
     urllib.request.urlopen(url, data=b"", timeout=10).close()  # noqa: S310 - the local provider
@@ -56,7 +54,8 @@ def error_of(write: Callable[[str], object], url: str) -> BaseException:
 def test_a_refused_connection_was_never_sent(client: str, closed_url: str) -> None:
     error = error_of(WRITES[client], closed_url)
 
-    assert classify(error, duration=AT_ONCE) is FaultKind.REJECTED
+    # An SDK may have sent an earlier copy.
+    assert classify(error) is (FaultKind.UNANSWERED if client in {"boto3", "stripe"} else FaultKind.REJECTED)
     assert was_never_sent(error, None)
 
 
@@ -64,8 +63,7 @@ def test_a_refused_connection_was_never_sent(client: str, closed_url: str) -> No
 @pytest.mark.parametrize(
     ("status", "kind"),
     [
-        (429, FaultKind.REJECTED),
-        (503, FaultKind.REJECTED),
+        (503, FaultKind.UNANSWERED),
         (500, FaultKind.UNANSWERED),
         (NO_ANSWER, FaultKind.UNANSWERED),
         (409, FaultKind.UNRECOGNIZED),
@@ -77,22 +75,23 @@ def test_an_answer_is_classified_by_its_status(client: str, provider: Provider, 
 
     error = error_of(WRITES[client], provider.url)
 
-    assert classify(error, duration=AT_ONCE) is kind
+    assert classify(error) is kind
     assert not was_never_sent(error, None)
     assert retry_after_of(error) == (None if status == NO_ANSWER else timedelta(seconds=1))
 
 
-@pytest.mark.parametrize(("client", "seconds"), [("boto3", 0.5), ("stripe", 0.5), ("httpx", 5), ("requests", 5)])
-def test_a_rejection_that_left_time_for_a_retry_may_follow_an_effect(
-    client: str, closed_url: str, seconds: float
-) -> None:
-    error = error_of(WRITES[client], closed_url)
+@pytest.mark.parametrize("client", WRITES)
+def test_throttling_is_a_rejection_unless_the_client_hides_its_retries(client: str, provider: Provider) -> None:
+    provider.statuses = [429]
 
-    assert classify(error, duration=timedelta(seconds=seconds)) is FaultKind.UNANSWERED
+    error = error_of(WRITES[client], provider.url)
+
+    assert classify(error) is (FaultKind.UNANSWERED if client == "stripe" else FaultKind.REJECTED)
+    assert retry_after_of(error) == timedelta(seconds=1)
 
 
-def test_a_connect_timeout_takes_its_time() -> None:
-    assert classify(httpx.ConnectTimeout("no route"), duration=timedelta(seconds=5)) is FaultKind.REJECTED
+def test_a_connect_timeout_is_a_rejection() -> None:
+    assert classify(httpx.ConnectTimeout("no route")) is FaultKind.REJECTED
 
 
 def test_a_rejection_after_a_retry_by_urllib3_may_follow_an_effect(provider: Provider) -> None:
@@ -102,7 +101,7 @@ def test_a_rejection_after_a_retry_by_urllib3_may_follow_an_effect(provider: Pro
 
         error = error_of(lambda url: session.post(url, timeout=10).raise_for_status(), provider.url)
 
-    assert (classify(error, duration=AT_ONCE), provider.effects) == (FaultKind.UNANSWERED, 1)
+    assert (classify(error), provider.effects) == (FaultKind.UNANSWERED, 1)
 
 
 @pytest.mark.parametrize("is_refusal_last", [True, False])
@@ -119,11 +118,14 @@ def test_a_tools_own_retry_hides_no_request(provider: Provider, closed_url: str,
     error = error_of(write_twice, "")
 
     assert not was_never_sent(error, None)
-    assert classify(error, duration=AT_ONCE) is FaultKind.UNANSWERED
+    assert classify(error) is FaultKind.UNANSWERED
 
 
 def test_a_refused_read_says_nothing_of_an_earlier_write(closed_url: str) -> None:
-    assert not was_never_sent(error_of(lambda url: requests.get(url, timeout=10), closed_url), None)
+    error = error_of(lambda url: requests.get(url, timeout=10), closed_url)
+
+    assert not was_never_sent(error, None)
+    assert classify(error) is FaultKind.UNANSWERED
 
 
 def aws_error(code: str, retries: int) -> ClientError:
@@ -132,7 +134,7 @@ def aws_error(code: str, retries: int) -> ClientError:
 
 
 def test_throttling_by_aws_is_a_rejection_despite_its_status() -> None:
-    assert classify(aws_error("ThrottlingException", retries=0), duration=AT_ONCE) is FaultKind.REJECTED
+    assert classify(aws_error("ThrottlingException", retries=0)) is FaultKind.REJECTED
 
 
 @pytest.mark.parametrize(("retries", "is_refusal"), [(0, True), (1, False)])

@@ -64,8 +64,9 @@ def test_a_403_passes_only_with_a_sign_of_throttling(
 ) -> None:
     error = client(403, headers, body)
 
-    expected = (429, FaultKind.REJECTED) if is_throttled else (403, FaultKind.PERMANENT)
-    assert (status_of(error), classify(error, duration=timedelta())) == expected
+    throttled = FaultKind.UNANSWERED if client is GoogleError else FaultKind.REJECTED
+    expected = (429, throttled) if is_throttled else (403, FaultKind.PERMANENT)
+    assert (status_of(error), classify(error)) == expected
     assert status_of(client(500, headers, body)) == 500
 
 
