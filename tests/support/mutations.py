@@ -8,8 +8,12 @@ _EXECUTION = "tests/integration/saga/execution"
 _SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simulated_saga_ends_whole"
 _LATE = "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_after_its_error_remains"
 _RETURNED = "tests/integration/simulation/test_simulation.py::test_no_effect_remains_after_an_undo_that_only_returned"
+_SHOP = "tests/integration/simulation/test_shop.py::test_every_call_has_its_own_effect_once"
+_SUM = "tests/integration/simulation/test_shop.py::test_a_resend_waits_for_every_part_of_the_sum"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
 _RECOVERY = "saga/execution/forward_recovery.py"
+_RULES = "saga/execution/recovery_rules.py"
+_ATTRIBUTION = "saga/execution/attribution.py"
 _UNCHECKED = "    return UndoOutput(effective=(await undo()).effective)\n"
 
 IMPATIENT = Change("countermand/testing/servers.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
@@ -131,6 +135,10 @@ def _simulated(*changes: Change) -> Mutation:
     return Mutation(_SIMULATION, changes, "repeat it: pytest")
 
 
+def _at_shop(symptom: str, change: Change) -> Mutation:
+    return Mutation(_SHOP, (change,), symptom)
+
+
 EXECUTOR = {
     "without the write-ahead order": Mutation(
         f"{_EXECUTION}/test_cancel.py::test_a_cancelled_call_that_still_lands_is_undone",
@@ -183,8 +191,11 @@ SAMPLE = {
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
         (Change("saga/execution/step.py", "max(pause, _AT_ONCE)", "_AT_ONCE"),),
     ),
+    "shop that resends without waiting": _at_shop(
+        "a double effect", Change(_RECOVERY, "workflow.now() < self._hidden_until", "False")
+    ),
 }
-"""Every guarantee of the executor, and one proof that the simulation can fail."""
+"""Every guarantee of the executor, and one proof that each simulation can fail."""
 
 ALL = {
     **SAMPLE,
@@ -206,7 +217,7 @@ ALL = {
     ),
     "simulation that watches for a late request only as long as an attempt takes": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
-        (Change("saga/model/tool_spec.py", "max(LATE_WINDOW, self.timeout)", "self.timeout"),),
+        (Change("saga/model/tool_spec.py", "call.retransmission_time + self.lands_within", "self.timeout"),),
     ),
     "simulation whose checks repeat a key that found nothing": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_within_five_minutes_remains",
@@ -214,7 +225,7 @@ ALL = {
     ),
     "simulation that takes an empty probe for a refusal": Mutation(
         _LATE,
-        (Change(_RECOVERY, "if is_window_over and probed.answer", "if probed.answer"),),
+        (Change(_RECOVERY, "if evidence.proves_absence:", "if evidence.finding is ProbeFinding.NOTHING:"),),
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
@@ -226,11 +237,27 @@ ALL = {
             ),
         ),
     ),
-    "simulation that resends a request which may still land": _simulated(
-        Change(_RECOVERY, "if asked_at >= self._resend_from else", "if True else")
-    ),
     "simulation that never resends without a key": Mutation(
-        _SIMULATION, (Change(_RECOVERY, "if self._tool.may_resend_after_probe", "if False"),), "a needless rollback"
+        _SIMULATION,
+        (Change(_RULES, "RESEND if evidence.has_attempts_left", "RESEND if evidence.has_key"),),
+        "a needless rollback",
+    ),
+    "shop without the probe lock": _at_shop(
+        "another call's effect",
+        Change(_ATTRIBUTION, "probe_lock_name(step.tool.first_name,", "probe_lock_name(step.call.step_id,"),
+    ),
+    "shop without a baseline": _at_shop("another call's effect", Change(_ATTRIBUTION, "earlier=earlier", "earlier=()")),
+    "shop whose baseline does not wait for an equal call to show": _at_shop(
+        "repeat it: pytest", Change(_ATTRIBUTION, "if hidden_until else", "if False else")
+    ),
+    "shop that resends over a partial effect": _at_shop(
+        "repeat it: pytest", Change(_RULES, "if evidence.resumes:", "if True:")
+    ),
+    "shop that does not wait for a lost attempt": Mutation(
+        _SUM, (Change(_RECOVERY, "if fault.is_lost else", "if False else"),), "a double effect"
+    ),
+    "shop that does not wait for retransmissions": Mutation(
+        _SUM, (Change("saga/model/tool_spec.py", "call.retransmission_time + ", ""),), "a double effect"
     ),
     "simulation that undoes past a failing undo": _simulated(
         Change(

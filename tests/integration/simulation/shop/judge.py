@@ -50,6 +50,9 @@ class Outcome:
 
     def check(self) -> None:
         """Every invariant holds."""
+        for caller in self.shop.requests:
+            rows = self._rows_of(caller)
+            assert len({row.no for row in rows}) == len(rows), f"a double effect: {caller}"
         for row in self.shop.ledger:
             assert row.removed_by in {None, row.made_by}, f"undoes another call's effect: {row}"
         for ending in self.endings:
@@ -67,7 +70,6 @@ class Outcome:
 
     def _check_step(self, ending: Ending, caller: Caller) -> None:
         rows = self._rows_of(caller)
-        assert len({row.no for row in rows}) == len(rows), f"a double effect: {caller}"
         if ending.returned.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
             assert ending.final.state is ending.returned.state, f"a final report is taken back: {caller}"
         if ending.returned.state is SagaState.COMMITTED:
