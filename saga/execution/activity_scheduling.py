@@ -8,6 +8,7 @@ Each attempt at a call is one activity, which Temporal does not retry: ``forward
 is safe, because an unanswered attempt may still take effect.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -193,7 +194,13 @@ async def _run_forward(
         cancellation_type=_WAIT,
     )
     step.forward.start_activity(activity)
-    return await activity
+    try:
+        return await activity
+    except asyncio.CancelledError:
+        # A cancel that arrives together with the activity's end must not hide how that has ended.
+        if activity.done():
+            return activity.result()
+        raise
 
 
 async def call_probe(step: SagaStep, *, recovering: bool = False) -> ProbeOutput:

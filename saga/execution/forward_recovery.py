@@ -326,9 +326,12 @@ class ForwardRecovery:
         may_be_hidden = workflow.now() < self._hidden_until
         finding = ProbeFinding.CANNOT_TELL
         if may_have_effect and self._tool.probe is not None:
-            self._probed = await call_probe(self._step, recovering=True)
-            finding = self._finding_of(self._probed)
-            may_be_hidden |= self._probed.too_early
+            # A cancel that arrives together with the probe's answer only ends this round.
+            finding = ProbeFinding.UNAVAILABLE
+            with suppress(asyncio.CancelledError):
+                self._probed = await call_probe(self._step, recovering=True)
+                finding = self._finding_of(self._probed)
+                may_be_hidden |= self._probed.too_early
         return Evidence(
             finding=finding,
             may_have_effect=may_have_effect,

@@ -176,7 +176,8 @@ class StepRunner:
             self._in_flight.release(step)
             await await_outcome(step)
 
-        if step.forward.outcome is CallOutcome.DONE and step.forward.result is not None:
+        has_succeeded = step.forward.outcome is CallOutcome.DONE or step.call.for_undo
+        if has_succeeded and step.forward.result is not None:
             is_visible = await confirm_effect(step, step.forward.result)
             self._ledger.locks.release_probe_lock(step, is_visible=is_visible)
 
