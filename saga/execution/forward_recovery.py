@@ -139,7 +139,7 @@ class ForwardRecovery:
         self._probed: ProbeOutput | None = None
 
     async def run(self) -> None:
-        """Record the call's outcome in its step. Raises ``CancelledError`` if that interrupts an attempt."""
+        """Record the call's outcome in its step."""
         step = self._step
         if step.forward.has_unanswered_attempt:
             self._attempts = 1
@@ -169,6 +169,9 @@ class ForwardRecovery:
         request = step.call.request
         try:
             output = await self._send()
+        except asyncio.CancelledError:
+            # The SDK drops an activity's end that arrives together with a cancel. That may have been its timeout.
+            return _AttemptFault(FaultKind.PERMANENT, CauseKind.CANCELLED, "cancelled while it ran", is_lost=True)
         except ActivityError as error:
             verdicts = inner_verdicts_of(error)
             self._record_inner(verdicts)

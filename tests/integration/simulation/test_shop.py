@@ -1,5 +1,7 @@
 """Concurrent sagas with equal orders at a simulated shop. ``play`` checks every run against the shop's ledger."""
 
+from typing import Literal
+
 import pytest
 
 from countermand import SagaState
@@ -57,6 +59,15 @@ def test_a_recheck_prefers_the_result_to_a_later_equal_order() -> None:
         SagaState.COMPENSATED,
         SagaState.COMMITTED,
     ]
+
+
+@pytest.mark.parametrize("probe", [None, "matches"])
+def test_a_keyed_call_is_undone_whenever_its_recovery_is_cancelled(probe: Literal["matches"] | None) -> None:
+    """Some of these cancels arrive in the same workflow task as the end of an attempt, or of a probe."""
+    declared = Declaration(key=True, probe=probe, lands_within=2, visible_within=3)
+    for milliseconds in range(300, 900, 40):
+        sagas = (saga("late", cancelled_after=milliseconds / 1000),)
+        assert states(Scenario(declared, sagas, Behaviour(delay=2))) == [SagaState.COMPENSATED]
 
 
 def test_a_later_equal_order_does_not_contradict_an_undo_by_key() -> None:
