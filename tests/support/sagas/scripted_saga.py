@@ -1,11 +1,12 @@
 """A workflow that runs a script of steps in one ``workflow_saga()``."""
 
 import asyncio
+from datetime import timedelta
 
 from temporalio import workflow
 
 from countermand import SagaReport, SagaRolledBack
-from countermand.saga import workflow_saga
+from countermand.saga import SagaOptions, workflow_saga
 from countermand.saga.model.toolset import served_tools
 from countermand.saga.model.types import FrozenModel, JsonObject
 
@@ -30,7 +31,7 @@ class ScriptedSaga:
     @workflow.run
     async def run(self, script: Script) -> SagaReport:
         try:
-            async with workflow_saga() as saga:
+            async with workflow_saga(SagaOptions(retransmission_time=timedelta())) as saga:
                 for action in script.actions:
                     try:
                         tools = served_tools()
