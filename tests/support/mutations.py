@@ -189,7 +189,7 @@ SAMPLE = {
     **EXECUTOR,
     "simulation without the wait for a provider that accepts late calls": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change("saga/execution/step.py", "max(pause, _AT_ONCE)", "_AT_ONCE"),),
+        (Change("saga/execution/step.py", "left = self.window - elapsed", "left = timedelta()"),),
     ),
     "shop that resends without waiting": _at_shop(
         "a double effect", Change(_RECOVERY, "workflow.now() < self._hidden_until", "False")
@@ -237,10 +237,8 @@ ALL = {
             ),
         ),
     ),
-    "simulation that never resends without a key": Mutation(
-        _SIMULATION,
-        (Change(_RULES, "RESEND if evidence.has_attempts_left", "RESEND if evidence.has_key"),),
-        "a needless rollback",
+    "shop that never resends without a key": _at_shop(
+        "is not resolved", Change(_RULES, "RESEND if evidence.has_attempts_left", "RESEND if evidence.has_key")
     ),
     "shop without the probe lock": _at_shop(
         "another call's effect",

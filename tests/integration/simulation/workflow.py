@@ -97,7 +97,7 @@ class CachedWorkflow:
             asyncio._enter_task(loop, task)
         if completion.HasField("failed"):
             raise AssertionError(f"the workflow task failed: {completion.failed.failure}")
-        return Turn(activation, completion.successful.commands)
+        return Turn(activation, completion.successful.commands, completion.successful.used_internal_flags)
 
     def evict(self) -> None:
         """End the instance's tasks, as a worker does that forgets the workflow."""
