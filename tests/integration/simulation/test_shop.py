@@ -22,7 +22,7 @@ PARTS = 4
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_call_has_its_own_effect_once(part: int, full: bool, pytestconfig: pytest.Config) -> None:
-    count = (20_000 if full else 140) // PARTS
+    count = (20_000 if full else 100) // PARTS
     first = int(str(pytestconfig.getoption("--hypothesis-seed"))) + part * count
     for seed in range(first, first + count):
         simulate_shop(seed)

@@ -88,7 +88,7 @@ def test_no_attempt_that_a_retry_overtook_remains() -> None:
 def test_a_refused_retry_does_not_hide_an_earlier_attempt() -> None:
     plan = Plan(steps=(PlannedStep(tool="sim_charge"),))
     for seed in range(6):
-        faults = Faults(Random(seed), first=("late",), requests=1, kinds=("refused",))  # noqa: S311 - not a secret
+        faults = Faults(Random(seed), first=("late",), requests=1, kinds=("refused",), until=30)  # noqa: S311 - not a secret
         run(plan, faults, cancelled_after=None)
 
 
