@@ -84,7 +84,6 @@ class _AttemptFault:
         output: The activity's output, if it returned one.
         not_called: Whether the tool's code has not reached its provider, and is run again when its run is resumed.
         is_lost: Whether its worker went silent, so that the tool's code may still run.
-        has_started: False if it was cancelled before a worker took it.
     """
 
     kind: FaultKind
@@ -95,7 +94,6 @@ class _AttemptFault:
     output: StepOutput | None = None
     not_called: bool = False
     is_lost: bool = False
-    has_started: bool = True
 
 
 _MADE_BEFORE_RESET = _AttemptFault(
@@ -124,7 +122,6 @@ class ForwardRecovery:
         self._attempts = 0
         self._unrecognized_errors = 0
         self._may_be_in_progress = False
-        self._may_have_arrived = False
         self._missed_heartbeats = 0
         self._pauses = 0
         # When the deadline began to count, and the client's request for which it counts.
@@ -232,9 +229,7 @@ class ForwardRecovery:
         if isinstance(reason, CancelledError):
             # An adoption cancels the activity that is on the lost process's queue.
             kind = FaultKind.UNANSWERED if was_adopted else FaultKind.PERMANENT
-            return _AttemptFault(
-                kind, CauseKind.CANCELLED, "cancelled while it ran", has_started=bool(error.started_event_id)
-            )
+            return _AttemptFault(kind, CauseKind.CANCELLED, "cancelled while it ran")
         if not isinstance(reason, ApplicationError):
             return _AttemptFault(FaultKind.UNANSWERED, CauseKind.UNKNOWN, str(reason or error), is_lost=True)
 
@@ -275,7 +270,6 @@ class ForwardRecovery:
         if fault.kind is FaultKind.REJECTED:
             hidden_for = self._tool.visible_within
         else:
-            self._may_have_arrived |= fault.has_started
             self._step.forward.record_request_in_transit(is_lost=fault.is_lost)
             still_running = self._tool.timeout if fault.is_lost else timedelta()
             hidden_for = still_running + self._tool.late_window(self._step.call)
@@ -547,7 +541,7 @@ class ForwardRecovery:
         # A call that its provider has accepted as pending has had its answer.
         is_unanswered = step.forward.outcome is CallOutcome.UNKNOWN and step.call.reference is None
         has_lost_caller = fault.not_called or step.client.orphaned or step.client.is_unreachable
-        return is_unanswered and self._may_have_arrived and (self._is_interrupted or has_lost_caller)
+        return is_unanswered and (self._is_interrupted or has_lost_caller)
 
     async def _resend_for_undo(self, fault: _AttemptFault) -> None:
         """Resend a failed call with its key, until it has an answer or another recovery timeout has passed."""

@@ -59,7 +59,8 @@ PUBLIC = {
 UNEXPORTED = """
     ApprovalRequest CallOutcome CheckReport CompensableOptions Conversation DeclaredTool IrreversibleOptions
     ExpectedOutcome FaultOutcome FaultTrial JobConfirmation JobPhase BatchLineResult LockWait ModelCost
-    ModelUsage ObjectSnapshot PendingStep PolicyVerdict RawCall ReplacedCall Residual ResidualDecisionResult
+    ModelUsage ObjectSnapshot PendingStep PolicyVerdict ProbeBaseline RawCall
+    ReplacedCall Residual ResidualDecisionResult
     ResidualStatus RevocationJobStatus RevocationReport RevocationTotals RollbackCause SagaPreview SagaTool
     SessionPolicyState Simulator StepPreview StepReport ThreadState ToolDecorator ToolOptions ToolReview
     RestorableOptions ServedGraph ToolError ToolSpec TransactionBlock TurnOutcome WorkflowSaga UnsetScope

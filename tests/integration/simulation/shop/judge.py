@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from countermand import SagaReport, SagaState
-from countermand.saga.model.types import CallOutcome
 from countermand.saga.recovery.saga_reader import SagaDetail
 from tests.integration.simulation.shop.provider import CLIENT_TIMEOUT, Caller, Row, Shop
 from tests.integration.simulation.shop.scenario import (
@@ -116,16 +115,8 @@ class Outcome:
             expected = SagaState.COMPENSATED if saga.fails else SagaState.COMMITTED
             kind = "a resolvable fault is not resolved" if has_faults else "a call without a fault fails"
             assert state is expected, f"{kind}: saga {ending.no}"
-        elif declared.key and not declared.irreversible and not self._has_unsent_call(ending):
+        elif declared.key and not declared.irreversible:
             assert state is not SagaState.NEEDS_ATTENTION, f"a cancel needs a person despite its key: saga {ending.no}"
-
-    def _has_unsent_call(self, ending: Ending) -> bool:
-        """Whether a call is in doubt whose requests were all rejected or unsent. It is not made just to be undone."""
-        for step, order in zip(ending.returned.steps, self.scenario.sagas[ending.no].orders, strict=False):
-            sent = self.shop.requests[Caller(ending.no, step.no)]
-            if step.outcome is CallOutcome.UNKNOWN and sent == sum(map(self._is_rejection, order.faults[:sent])):
-                return True
-        return False
 
     def _is_resolvable(self, order: Order) -> bool:
         """Whether the declaration promises that a call succeeds."""
