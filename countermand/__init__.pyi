@@ -40,3 +40,4 @@ from countermand.tools.decorators import irreversible as irreversible
 from countermand.tools.decorators import read_only as read_only
 from countermand.tools.decorators import restorable as restorable
 from countermand.tools.matches import Matches as Matches
+from countermand.tools.matches import Quantity as Quantity

@@ -1,4 +1,4 @@
-"""``Matches``: a probe's complete list of equal effects."""
+"""What a probe by values returns so that its saga can compare it with what it showed before the call."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ class Matches:
     The saga probes before the call too, and takes only a record with a new id for the call's effect.
 
     Attributes:
-        records: For each effect, what the tool would have returned, under a stable id. At most 1,000.
+        records: For each effect, what the tool would have returned, under an id that is never reused. At most 1,000.
 
     Raises:
         ToolDeclarationError: ``records`` is not such a mapping.
@@ -42,3 +42,25 @@ class Matches:
         """The records by the digests of their ids, without these digests."""
         by_digest = {short_digest(str(name)): record for name, record in self.records.items()}
         return {digest: record for digest, record in by_digest.items() if digest not in earlier}
+
+
+@dataclass(frozen=True)
+class Quantity:
+    """An amount that calls add to or take from, such as that of a cart's line. Its lookup must not lag.
+
+    The tool must name the cart in ``locks``: only then is a changed amount the call's effect. Later calls change it
+    again, so it verifies no undo.
+
+    Attributes:
+        amount: The present amount.
+        result: What the tool would have returned.
+
+    Example::
+
+        def find_line(call: Call) -> Quantity | None:
+            line = shop.cart(call.principal.user).get(call.args["sku"])
+            return line and Quantity(line["quantity"], line)
+    """
+
+    amount: float
+    result: object

@@ -49,6 +49,7 @@ from countermand.saga.model.activity_inputs import (
     ProbeOutput,
     StepOutput,
 )
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import (
     EFFECT_TIMEOUT,
     KEY_LIFETIME,
@@ -66,6 +67,8 @@ NO_RESULT = "it landed, but its result is not known, or is too large"
 
 _ANNOUNCE_AFTER = timedelta(seconds=1)
 """A shorter recovery is not shown to the user."""
+
+_LAG_BACKOFF = Backoff(0.2, 2)
 
 _QUICK_TAKEOVERS = 2
 """After this many attempts that miss their heartbeats, the workers are more likely to be slow than dead."""
@@ -129,6 +132,7 @@ class ForwardRecovery:
         self._request = step.call.request
         # Until when an empty probe proves nothing.
         self._hidden_until = workflow.now()
+        self._last_fault_at = workflow.now()
         self._key_expires = workflow.now() + KEY_LIFETIME
         # A blocking attempt that never returns must not hold the saga's earlier effects forever.
         self._blocked_until = workflow.now() + step.tool.timeout + EFFECT_TIMEOUT
@@ -258,6 +262,7 @@ class ForwardRecovery:
         """Start the deadline at the first fault, and work out for how long this one may hide an effect."""
         now = workflow.now()
         self._began = self._began or now
+        self._last_fault_at = now
         self._may_be_in_progress |= self._tool.idempotent and fault.kind is FaultKind.UNANSWERED
         # While a provider works on a key, it may answer that key with any error. Only a declared refusal is an answer.
         awaits_answer = self._may_be_in_progress and fault.kind is FaultKind.UNRECOGNIZED and not fault.had_no_effect
@@ -569,9 +574,26 @@ class ForwardRecovery:
 
     # The end.
 
+    async def _outwait_lag(self) -> None:
+        """Probe while the last attempt's effect may be hidden. After the rollback, no lock proves whose it is."""
+        until = self._last_fault_at + min(self._tool.visible_within, max(self._timeout, SHORT_WAIT))
+        finding = self._finding_of(self._probed) if self._probed else None
+        if finding in {ProbeFinding.EFFECT, ProbeFinding.CANNOT_TELL}:
+            return
+        for pause in _LAG_BACKOFF.seconds():
+            is_last = workflow.now() >= until
+            evidence = await self._gather_evidence()
+            if evidence.proves_absence:
+                self._step.forward.rule_out_late_request()
+            if is_last or evidence.finding not in {ProbeFinding.NOTHING, ProbeFinding.PART}:
+                return
+            await workflow.sleep(pause, summary=f"step {self._step.no} may not show yet")
+
     async def _conclude(self, fault: _AttemptFault) -> None:
         """Record the outcome of a call that gets no further attempt."""
         step = self._step
+        if step.forward.has_unanswered_attempt and self._tool.probes_by_values and not self._tool.repeatable:
+            await uninterrupted(self._outwait_lag())
         if not step.forward.has_unanswered_attempt:
             _record_no_effect(step, fault)
             return

@@ -75,3 +75,11 @@ def test_a_later_equal_order_does_not_contradict_an_undo_by_key() -> None:
     sagas = (saga("never arrives", cancelled_after=2), saga(at=20))
 
     assert states(Scenario(declared, sagas)) == [SagaState.COMPENSATED, SagaState.COMMITTED]
+
+
+@pytest.mark.parametrize("fault", ["429", "answer lost"])
+def test_a_cancel_waits_for_a_lagging_lookup_while_it_has_the_lock(fault: WriteFault) -> None:
+    sagas = (saga(fault, cancelled_after=2), saga(at=20))
+    scenario = Scenario(Declaration(probe="matches"), sagas, Behaviour(lag=10))
+
+    assert states(scenario) == [SagaState.COMPENSATED, SagaState.COMMITTED]

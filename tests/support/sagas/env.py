@@ -44,6 +44,7 @@ class SagaEnv:
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
         recovery_timeout: How long a call may take to recover from a fault; None for the default.
+        retransmission_time: Zero by default, because the providers are on loopback.
         started: The ids of the workflows that ``replay`` checks.
     """
 
@@ -51,13 +52,16 @@ class SagaEnv:
     task_queue: str
     visibility: bool = True
     recovery_timeout: timedelta | None = None
+    retransmission_time: timedelta = timedelta()
     started: list[str] = field(default_factory=list)
 
     @property
     def options(self) -> SagaOptions:
         """Options for sagas in this environment."""
         return SagaOptions(
-            visibility=self.visibility, recovery_timeout=self.recovery_timeout, retransmission_time=timedelta()
+            visibility=self.visibility,
+            recovery_timeout=self.recovery_timeout,
+            retransmission_time=self.retransmission_time,
         )
 
     def patient(self) -> Self:

@@ -19,6 +19,7 @@ from countermand import (
     Countermand,
     Matches,
     ProbeResult,
+    Quantity,
     SagaReport,
     SagaRolledBack,
     StepContext,
@@ -181,20 +182,64 @@ async def test_a_second_effect_after_a_resend_is_reported(sagas: Countermand, pr
     assert list(shop.orders) == [1, 2]
 
 
-@pytest.mark.parametrize("has_landed", [False, True])
-def test_a_quantity_is_added_to_a_cart_once(sagas: Countermand, has_landed: bool) -> None:
-    line = {"quantity": 2}
+def cart_of(items: set[str], fault: Fault, **options: Any) -> Any:
+    """A tool that adds one to a cart, whose lookup shows only the sum."""
 
-    @compensable(undo=lambda _: None, probe=lambda _: Matches({line["quantity"]: line}), **PROMPT)
-    def add_one(what: str, step: StepContext) -> dict[str, int]:
+    @compensable(
+        undo=lambda call: items.discard(f"{call.key} 1"),
+        probe=lambda _: Quantity(len(items), "added"),
+        **PROMPT,
+        **options,
+    )
+    def add_one(what: str, step: StepContext) -> str:
         """Add an item to the cart."""
-        if has_landed or step.attempt > 1:
-            line["quantity"] += 1
-        if step.attempt == 1:
+        met = fault if step.attempt == 1 else "none"
+        if met != "request lost":
+            items.add(f"{step.key} {step.attempt}")
+        if met != "none":
             raise TimeoutError(what)
-        return line
+        return "added"
 
-    assert (run(sagas, add_one, uuid.uuid4().hex).state, line) == ("committed", {"quantity": 3})
+    return add_one
+
+
+@pytest.mark.parametrize("fault", ["request lost", "response lost"])
+def test_a_quantity_is_added_to_a_cart_once(sagas: Countermand, fault: Fault) -> None:
+    items = {"a", "b"}
+
+    report = run(sagas, cart_of(items, fault, locks="cart:{args.what}"), uuid.uuid4().hex)
+
+    assert (report.state, len(items)) == ("committed", 3)
+
+
+def test_a_quantity_proves_nothing_without_a_declared_lock(sagas: Countermand) -> None:
+    report = run(sagas, cart_of(set(), "response lost"), uuid.uuid4().hex)
+
+    assert report.state == "needs_attention"
+    assert "needs locks=" in report.residuals[0].message
+
+
+def test_additions_to_a_cart_are_revoked_in_any_order(sagas: Countermand) -> None:
+    items: set[str] = set()
+    cart = uuid.uuid4().hex
+    add_one = cart_of(items, "none", locks="cart:{args.what}")
+
+    with Countermand(add_one, name=cart, settings=sagas.settings) as own:
+        first, second, third = (run(own, add_one, cart) for _ in range(3))
+        states = [own.revoke(report.id, by="ada", reason="not needed").state for report in (first, third, second)]
+
+    assert (states, items) == (["compensated"] * 3, set())
+
+
+@pytest.mark.parametrize(("fault", "state", "orders"), [("response lost", "committed", 1), ("429", "compensated", 0)])
+def test_a_call_is_given_up_only_once_its_effect_would_show(
+    sagas: Countermand, fault: Fault, state: str, orders: int
+) -> None:
+    shop = Shop(fault, lag=1)
+
+    report = run(sagas, shop.tool(max_attempts=1, visible_within=timedelta(seconds=1)), shop.item)
+
+    assert (report.state, len(shop.orders)) == (state, orders)
 
 
 def test_a_throttled_irreversible_call_is_resent(sagas: Countermand) -> None:

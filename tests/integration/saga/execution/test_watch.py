@@ -25,6 +25,7 @@ from countermand import (
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
 from countermand.saga.model.tool_options import OnFailure
+from countermand.saga.model.types import RETRANSMISSION_TIME
 from countermand.testing import servers
 from tests.support.plans import PlannedStep, PlansPlugin
 from tests.support.sagas.env import SagaEnv
@@ -87,7 +88,13 @@ class Gateway:
 async def skipping(tools: Toolset) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
     """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
     async with servers.temporal_skipping(PlansPlugin(tools)) as server:
-        env = SagaEnv(client=server.client, task_queue="gateway", visibility=False, recovery_timeout=timedelta())
+        env = SagaEnv(
+            client=server.client,
+            task_queue="gateway",
+            visibility=False,
+            recovery_timeout=timedelta(),
+            retransmission_time=RETRANSMISSION_TIME,
+        )
         async with build_worker(env.client, task_queue=env.task_queue):
             yield env, server
         await check_workflows(env.client, env.started)
