@@ -38,13 +38,12 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
 )
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
-from countermand.saga.model.lock_names import ACTION
 from countermand.saga.model.pending import Failed, StillPending
-from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, UndoResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
 from countermand.tools.call import Call
 from countermand.tools.callbacks import call_function
-from countermand.tools.matches import Matches, Quantity
+from countermand.tools.matches import Matches
 from countermand.tools.options import AllOptions, Callback, ErrorClass, Predicate
 from countermand.tools.raised_errors import ToolErrorClassifier
 from countermand.tools.results import ResultSerializer, as_text, failure_in, fault_in, finished, is_sentence
@@ -103,9 +102,9 @@ class OutcomeClassifier:
         )
 
     def probe_result(self, call: Call, returned: object) -> ProbeResult[BaseModel]:
-        """Judge a probe's answer: a result, ``Matches``, a ``Quantity``, True, a false value, or a ``ProbeResult``."""
-        if isinstance(returned, Matches | Quantity):
-            return self._since_baseline(call, returned)
+        """Judge a probe's answer: a result, ``Matches``, True, a false value, or a ``ProbeResult``."""
+        if isinstance(returned, Matches):
+            return self._new_matches(call, returned)
         if isinstance(returned, Failed):
             return ProbeResult(ProbeAnswer.NOT_LANDED, failure=returned.reason)
         if isinstance(returned, ProbeResult):
@@ -120,21 +119,15 @@ class OutcomeClassifier:
             return ProbeResult(ProbeAnswer.NOT_LANDED)
         return self._found(call.with_result(returned))
 
-    def _since_baseline(self, call: Call, found: Matches | Quantity) -> ProbeResult[BaseModel]:
-        if isinstance(found, Matches):
-            return self._new_matches(call, found)
-        is_locked = any(not name.startswith(ACTION) for name in call.step.locks)
-        if not is_locked or self.options.get("probe_by", "values") != "values":
-            # Another saga's undo would pass for this call's effect.
-            raise BrokenCallback("ToolDeclarationError: a probe that returns a Quantity needs locks=, and no probe_by=")
-        has_succeeded = call.step.baseline is not None and call.step.baseline.own
-        if has_succeeded:
-            return ProbeResult(ProbeAnswer.UNKNOWN)
-        return self._new_matches(call, Matches({float(found.amount): found.result}))
-
     def _new_matches(self, call: Call, matches: Matches) -> ProbeResult[BaseModel]:
         """Judge the records that are new since the baseline. The list is complete, so a failed one hides nothing."""
         baseline = call.step.baseline
+        if baseline is None and self.options.get("probe_by") not in {"key", "reference"}:
+            # This is the baseline itself. Whatever state its records have, none of them is the call's.
+            return ProbeResult(
+                ProbeAnswer.UNKNOWN if matches.records else ProbeAnswer.NOT_LANDED,
+                matches=dict.fromkeys(matches.besides(()), FrozenModel()),
+            )
         new = matches.besides((baseline and baseline.earlier) or ())
         effects = {digest: found for digest, found in new.items() if not self.matches_refusal(call.with_result(found))}
         match list(effects.values()):

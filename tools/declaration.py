@@ -9,6 +9,8 @@ declaration says so, and the default assumes the least::
     undo_by="fenced_key"    likewise, but once: the provider rejects a call that arrives after its undo
 
     probe_by="values"       the probe finds equal calls too, so they take turns, and it is also asked before each
+    probe_by="locks"        likewise, for all calls with the same ``locks``, and only for those
+    probe_by="quantity"     likewise, and it shows only their sum
     probe_by="reference"    it finds the very call, if that has returned ``Pending``
     probe_by="key"          it finds the very call
 """
@@ -21,9 +23,11 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused
+from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.policy import Money
+from countermand.saga.model.tool_options import ProbeBy
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import (
     HEAL_FOR,
@@ -37,6 +41,7 @@ from countermand.saga.model.types import (
 from countermand.tools.argument_checks import check_named_arguments, with_trust
 from countermand.tools.call import Call, call_of
 from countermand.tools.classifier import OutcomeClassifier
+from countermand.tools.matches import Matches, Quantity
 from countermand.tools.options import AllOptions, Callback
 from countermand.tools.restorable.creations import with_guarded_undo
 from countermand.tools.restorable.objects import ObjectReader
@@ -189,8 +194,10 @@ def _with_result(call: Call, recorded: BaseModel | None, results: ResultSerializ
     return results.add_to(call, recorded)
 
 
-def _with_probe(tool: ToolSpec, function: Callback, probe_by: str, classifier: OutcomeClassifier) -> ToolSpec:
+def _with_probe(tool: ToolSpec, function: Callback, probe_by: ProbeBy, classifier: OutcomeClassifier) -> ToolSpec:
     """Attach a user's function that looks up a call at its provider."""
+    if probe_by in {"locks", "quantity"} and not tool.locks:
+        raise ToolDeclarationError(f"tool {tool.name!r}: probe_by={probe_by!r} needs locks= too")
     run = classifier.callback("probe", function)
 
     async def probe(step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
@@ -199,6 +206,8 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: str, classifier: O
             return ProbeResult(ProbeAnswer.UNKNOWN)
         call = call_of(args, step)
         returned = await run(call)
+        if probe_by == "quantity" or isinstance(returned, Quantity):
+            returned = _as_matches(returned, probe_by, step)
         if step.baseline is None or step.baseline.earlier is not None:
             return classifier.probe_result(call, returned)
 
@@ -208,7 +217,16 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: str, classifier: O
                 return _NOTHING
         raise ToolRefused(_MAY_BE_ANOTHER_CALL)
 
-    return replace(tool, probe=probe, probes_by_values=probe_by == "values")
+    return replace(tool, probe=probe, probe_by=probe_by)
+
+
+def _as_matches(returned: object, probe_by: ProbeBy, step: StepContext) -> Matches:
+    """Let an amount stand for an id, so that any change of it is a new effect. That holds only under its lock."""
+    if probe_by != "quantity" or not isinstance(returned, Quantity):
+        raise BrokenCallback('ToolDeclarationError: declare probe_by="quantity", and always return a Quantity')
+    if not declared_locks(step.locks):
+        raise ToolRefused("a value for its lock is missing, so its quantity proves nothing: check it at the provider")
+    return Matches({float(returned.amount): returned.result})
 
 
 def _with_price(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:

@@ -48,18 +48,18 @@ class Matches:
 class Quantity:
     """An amount that calls add to or take from, such as that of a cart's line. Its lookup must not lag.
 
-    The tool must name the cart in ``locks``: only then is a changed amount the call's effect. Later calls change it
-    again, so it verifies no undo.
+    Declare ``probe_by="quantity"``, and name the cart in ``locks``: only then is a changed amount the call's effect.
+    Later calls change it again, so it verifies no undo.
 
     Attributes:
-        amount: The present amount.
+        amount: The present amount; 0 if there is no such line.
         result: What the tool would have returned.
 
     Example::
 
-        def find_line(call: Call) -> Quantity | None:
-            line = shop.cart(call.principal.user).get(call.args["sku"])
-            return line and Quantity(line["quantity"], line)
+        def find_line(call: Call) -> Quantity:
+            line = shop.cart(call.principal.user).get(call.args["sku"], {"quantity": 0})
+            return Quantity(line["quantity"], line)
     """
 
     amount: float

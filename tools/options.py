@@ -11,7 +11,7 @@ from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import ListedEffect, MoneyMove, OnFailure
+from countermand.saga.model.tool_options import ListedEffect, MoneyMove, OnFailure, ProbeBy
 from countermand.tools.call import Call
 from countermand.tools.callbacks import Function
 
@@ -144,13 +144,13 @@ class ProbeOptions(EffectOptions, total=False):
     Attributes:
         probe: Looks the call up at its provider. Returns what the tool would have returned, or None if there is no
             effect.
-        probe_by: How it finds the call: by ``values``, the default, which equal calls share; by ``key``; or by
-            ``reference``.
+        probe_by: How it finds the call: by ``values``, the default, which calls with equal arguments share; by the
+            values in ``locks``; by a ``quantity``; or exactly, by ``key`` or ``reference``.
         resumes: Whether a resent call adds only what is missing. Otherwise a partial effect is undone first.
     """
 
     probe: Callback | None
-    probe_by: Literal["values", "key", "reference"]
+    probe_by: ProbeBy
     resumes: bool
 
 

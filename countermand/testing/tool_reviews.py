@@ -177,7 +177,7 @@ class ToolReviewer:
         if refusals := [*dict.fromkeys(filter(None, map(self._refusal_for, undeclared)))]:
             yield "# Check in its code that these come only before its write, and add its other refusals."
             yield f"refusals=[{', '.join(refusals)}],"
-        elif self.first.tool.probe is None and self._refuses_any_error(returned):
+        elif self._refuses_any_error(returned):
             yield "# Its refusals match any error, also one after its write. Match each refusal's own words."
 
     def _refusal_for(self, failure: ObservedAttempt) -> str | None:

@@ -69,6 +69,7 @@ from countermand.saga.model.activity_inputs import (
     read_name,
     undo_activity_name,
 )
+from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import (
@@ -98,6 +99,7 @@ from countermand.saga.model.serialization import (
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
 from countermand.saga.model.types import (
+    INTERACTIVE_RECOVERY_TIMEOUT,
     CallOutcome,
     EffectKind,
     JsonObject,
@@ -216,16 +218,29 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
 async def _confirm_refusal(
     refusal: ReturnedRefusal, tool: ToolSpec, call: StepContext, args: BaseModel, pipeline: AttemptPipeline
 ) -> None:
-    """Raise ``ToolUnavailable`` if the tool's probe contradicts a refusal that it has returned, or fails."""
+    """Raise ``ToolUnavailable`` if the tool's probe contradicts a refusal that it has returned.
+
+    A probe that keeps failing proves nothing, so the declaration is then believed, as it would be without a probe.
+    """
     if tool.probe is None or tool.effect is EffectKind.READ:
         return
+    within = min(INTERACTIVE_RECOVERY_TIMEOUT, tool.timeout / 2)
     try:
-        async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, call, has_rate_slot=True)):
-            is_found = await finds_effect(tool, call, args)
-    except Exception as error:
-        raise ToolUnavailable(f"its probe can't confirm its refusal: {as_one_line(error)}") from error
+        async with pipeline.attempt(AttemptRequest(tool, ToolOperation.PROBE, within, call, has_rate_slot=True)):
+            is_found = await _until_answered(partial(finds_effect, tool, call, args))
+    except ToolUnavailable:
+        log_for_saga(f"the probe of {tool.name} keeps failing, and has not confirmed its refusal")
+        return
     if is_found:
         raise ToolUnavailable(f"it returned {str(refusal)!r:.120}, but its probe finds the effect") from refusal
+
+
+async def _until_answered(probe: Callable[[], Awaitable[bool | None]]) -> bool | None:
+    pauses = Backoff(0.2, 5).seconds()
+    while True:
+        with suppress(Exception):
+            return await probe()
+        await asyncio.sleep(next(pauses))
 
 
 async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipeline, *, is_repeat: bool) -> StepOutput:
@@ -564,7 +579,7 @@ async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPi
         result = recorded_result(tool, step.result) if creation else None
         if creation and result is not None and await creation.after(call, args, result) is None:
             return True
-        return await finds_effect(tool, call, args) is False
+        return await finds_effect(tool, call, args, only_own=True) is False
 
 
 async def _committed_step(given: PreviewInput) -> RecordedStep:

@@ -27,7 +27,7 @@ from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, timeout_past_pivot
-from countermand.saga.model.lock_names import probe_lock_name
+from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeBaseline
 from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.pipeline.attempts import LateResult
@@ -42,7 +42,7 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
         ToolBusy: An equal call has kept the lock for longer than an attempt and its recovery take.
         CancelledError: The step was stopped.
     """
-    lock = probe_lock_name(step.tool.first_name, step.args, step.call.locks)
+    lock = _probe_lock_of(step)
     # A failed sibling keeps the lock until the rollback, which may itself wait for this step.
     while ledger.locks.wants_probe_lock(lock):
         await workflow.wait_condition(lambda: not ledger.locks.wants_probe_lock(lock) or ledger.failure is not None)
@@ -61,6 +61,12 @@ async def take_baseline(ledger: SagaLedger, step: SagaStep) -> None:
         await workflow.sleep(hidden_for, summary=f"step {step.no} waits until an equal call shows")
         earlier = await _earlier_matches(ledger, step)
     step.record_baseline(ProbeBaseline(lock=lock, earlier=earlier))
+
+
+def _probe_lock_of(step: SagaStep) -> str:
+    """The lock of all calls that the step's probe can't tell apart."""
+    locks = [] if step.tool.probe_by == "values" else declared_locks(step.call.locks)
+    return f"{step.tool.first_name}:{short_digest([*locks] or step.args)}"
 
 
 async def _earlier_matches(ledger: SagaLedger, step: SagaStep) -> tuple[str, ...] | None:
@@ -95,8 +101,9 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
         probed = await _report_second_effect(step, result, probed)
     is_visible = probed.answer is ProbeAnswer.LANDED
     if baseline is not None:
-        own = probed.matches[0] if is_visible and probed.matches else short_digest(probed.result or result)
-        step.record_baseline(baseline.model_copy(update={"own": own}))
+        has_id = is_visible and bool(probed.matches)
+        own = probed.matches[0] if has_id else short_digest(probed.result or result)
+        step.record_baseline(baseline.model_copy(update={"own": own, "is_own_an_id": has_id}))
     return is_visible
 
 

@@ -292,8 +292,6 @@ class ForwardRecovery:
             evidence = await self._gather_evidence()
             if self._is_interrupted:
                 break
-            if evidence.proves_absence:
-                self._step.forward.rule_out_late_request()
             match decide(evidence):
                 case RecoveryAction.RESEND:
                     return await self._prepare_resend(evidence)
@@ -323,7 +321,7 @@ class ForwardRecovery:
         return self._tool.repeatable or self._tool.probe is not None or not self._step.forward.has_unanswered_attempt
 
     async def _gather_evidence(self) -> Evidence:
-        """Probe the call, if it may have had an effect."""
+        """Probe the call, if it may have had an effect, and record in its step if that is ruled out."""
         may_have_effect = self._step.forward.has_unanswered_attempt
         may_be_hidden = workflow.now() < self._hidden_until
         finding = ProbeFinding.CANNOT_TELL
@@ -334,7 +332,7 @@ class ForwardRecovery:
                 self._probed = await call_probe(self._step, recovering=True)
                 finding = self._finding_of(self._probed)
                 may_be_hidden |= self._probed.too_early
-        return Evidence(
+        evidence = Evidence(
             finding=finding,
             may_have_effect=may_have_effect,
             may_be_hidden=may_be_hidden,
@@ -344,6 +342,9 @@ class ForwardRecovery:
             has_undo=self._tool.undo is not None,
             has_attempts_left=self._has_attempts_left,
         )
+        if evidence.proves_absence:
+            self._step.forward.rule_out_late_request()
+        return evidence
 
     def _finding_of(self, probed: ProbeOutput) -> ProbeFinding:
         if self._step.forward.probe_unavailable:
@@ -583,8 +584,6 @@ class ForwardRecovery:
         for pause in _LAG_BACKOFF.seconds():
             is_last = workflow.now() >= until
             evidence = await self._gather_evidence()
-            if evidence.proves_absence:
-                self._step.forward.rule_out_late_request()
             if is_last or evidence.finding not in {ProbeFinding.NOTHING, ProbeFinding.PART}:
                 return
             await workflow.sleep(pause, summary=f"step {self._step.no} may not show yet")

@@ -363,6 +363,7 @@ class SagaStep:
 
     def forget_undo(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
+        self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
         self.undo = UndoState()
         self.stop_polling()
 

@@ -378,17 +378,19 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
     The same holds if step 2 succeeded, but no read shows a change yet. Its recheck could not tell a change that
     shows late from the work of step 1's undo.
     """
-    # Only a tool with ``read=`` has an object, and so a snapshot. A recheck repeats an undo that already ran.
-    if step.forward.snapshot is None or step.undo.recheck is not None:
+    # A recheck repeats an undo that already ran.
+    if step.undo.recheck is not None:
         return None
-    # A creation may have no lock that names its object, so any update may concern it.
+    # Only a tool with ``read=`` has a snapshot. A creation may have no lock, so any update may concern its object.
+    has_object = step.forward.snapshot is not None
     is_creation = not step.tool.is_restorable
     for other in steps:
-        is_later_update = other.no > step.no and other.tool.is_restorable
+        if other.no <= step.no or not (other.awaits_recheck or other.is_being_rechecked):
+            continue
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
-        may_share_object = is_creation or shares_a_lock
-        has_rechecks_left = other.awaits_recheck or other.is_being_rechecked
-        if is_later_update and has_rechecks_left and may_share_object:
+        may_share_object = has_object and other.tool.is_restorable and (is_creation or shares_a_lock)
+        shares_quantity = other.tool.probe_by == "quantity" and shares_a_lock
+        if may_share_object or shares_quantity:
             return other
     return None
 

@@ -163,7 +163,8 @@ async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, on
 
     Equal calls may have followed a successful one. With ``only_own``, their effects don't pass for this call's.
     """
-    if tool.probe is None:
+    # Any later call may bring a quantity back to what it was.
+    if tool.probe is None or tool.probe_by == "quantity":
         return None
     try:
         probed = await tool.probe(_as_forward_call(call), args)
@@ -172,9 +173,10 @@ async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, on
         return True
     except ToolRefused:
         return None
-    own = call.baseline.own if only_own and call.baseline else ""
-    if own and (found := _digests_in(probed, tool)):
-        return own in found or None
+    baseline = call.baseline if only_own else None
+    if baseline and baseline.own and (found := _digests_in(probed, tool)):
+        is_found = baseline.own in found
+        return is_found if is_found or baseline.is_own_an_id else None
     if probed.answer is ProbeAnswer.UNKNOWN and len(probed.matches) <= 1:
         return None
     return probed.answer is not ProbeAnswer.NOT_LANDED

@@ -9,7 +9,6 @@ from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
-from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.types import FrozenModel, JsonObject, Principal
 
@@ -47,10 +46,9 @@ def lock_names(templates: Iterable[str], args: JsonObject, principal: Principal)
     return tuple(sorted(names))
 
 
-def probe_lock_name(tool: str, args: JsonObject, locks: Iterable[str]) -> str:
-    """The lock of calls that a probe by values can't tell apart: those with equal locks, or else equal arguments."""
-    declared: list[JsonValue] = [name for name in locks if not name.startswith(ACTION)]
-    return f"{tool}:{short_digest(declared or args)}"
+def declared_locks(names: Iterable[str]) -> list[str]:
+    """A step's locks without that of its ``once_per`` action."""
+    return [name for name in names if not name.startswith(ACTION)]
 
 
 def action_values(template: str, args: JsonObject, principal: Principal) -> list[str]:

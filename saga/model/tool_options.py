@@ -8,6 +8,9 @@ from pydantic import Field
 from countermand.saga.model.types import FrozenModel, JsonObject
 
 Approval = Literal["never", "always", "irreversible"]
+ProbeBy = Literal["values", "locks", "quantity", "key", "reference"]
+"""How a probe finds its call; see ``tools/declaration.py``."""
+
 OnFailure = Literal["rollback", "continue"]
 MoneyMove = Literal["hold", "capture", "refund"]
 

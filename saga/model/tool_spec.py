@@ -25,6 +25,7 @@ from countermand.saga.model.tool_options import (
     ListedEffect,
     MoneyMove,
     OnFailure,
+    ProbeBy,
 )
 from countermand.saga.model.types import (
     EffectKind,
@@ -75,7 +76,6 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         tracking: Set if the tool declares ``read=``.
         reads_first: Whether the saga records the object's value before the call.
         is_restorable: Whether the undo writes that value back.
-        probes_by_values: Whether the probe would also find the effect of an equal, earlier call.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
@@ -109,7 +109,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     tracking: SnapshotReaders | None = field(default=None, repr=False)
     reads_first: bool = False
     is_restorable: bool = False
-    probes_by_values: bool = False
+    probe_by: ProbeBy | None = None
     undoes_by_key: bool = False
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"
@@ -168,6 +168,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def repeatable(self) -> bool:
         """Whether a retry is safe: the tool is idempotent or a read. A probe is not enough, as a call may land late."""
         return self.idempotent or self.effect is EffectKind.READ
+
+    @property
+    def probes_by_values(self) -> bool:
+        """Whether the probe would also find the effect of another call."""
+        return self.probe_by in {"values", "locks", "quantity"}
 
     @property
     def first_name(self) -> str:

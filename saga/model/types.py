@@ -123,11 +123,13 @@ class ProbeBaseline(FrozenModel):
         lock: The lock at which equal calls take turns.
         earlier: The digests of the ids of the equal effects before the call; None if these are not known.
         own: Once the call has succeeded, the digest of its effect's id, or else of its record.
+        is_own_an_id: Which of the two it is. A record may change, so only a missing id proves that the effect is gone.
     """
 
     lock: str
     earlier: tuple[str, ...] | None = None
     own: str = ""
+    is_own_an_id: bool = False
 
 
 RETRANSMISSION_TIME = timedelta(minutes=2)
@@ -149,6 +151,7 @@ class StepContext(FrozenModel):
         execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
         resends: How often the call was resent without a key, because its probe did not find it.
+        undone_parts: How often a partial effect was undone before a resend. A key for such a part is used up.
         for_undo: Whether the call is resent only because its undo needs the result; for internal use.
         principal: The user and tenant on whose behalf it runs.
         started_by: Who has started the saga, if not its principal, as for a line of an operator's batch.
@@ -177,6 +180,7 @@ class StepContext(FrozenModel):
     execution: str = Field(default="", exclude_if=lambda execution: not execution)
     attempt: int = Field(default=1, ge=1)
     resends: int = Field(default=0, exclude_if=lambda resends: not resends)
+    undone_parts: int = Field(default=0, exclude_if=lambda parts: not parts)
     for_undo: bool = Field(default=False, exclude_if=lambda for_undo: not for_undo)
     principal: OnBehalfOf = ANONYMOUS
     started_by: Principal | None = Field(default=None, exclude_if=lambda starter: starter is None)

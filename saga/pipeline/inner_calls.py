@@ -71,9 +71,10 @@ class OuterAttempt:
         self.scope = scope
 
     def begin(self, identity: str) -> InnerCall:
-        """Record an inner call by its tool and arguments. Its key is its own, and is the same in every attempt."""
+        """Record an inner call by its tool and arguments. Its own key stays the same until its effect is undone."""
         self._made[identity] += 1
-        key = uuid.uuid5(uuid.NAMESPACE_OID, f"{self.call.key} {identity} {self._made[identity]}")
+        name = f"{self.call.key} {self.call.undone_parts} {identity} {self._made[identity]}"
+        key = uuid.uuid5(uuid.NAMESPACE_OID, name)
         inner = InnerCall(self.call.model_copy(update={"key": str(key)}))
         self._calls.append(inner)
         return inner

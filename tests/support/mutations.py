@@ -242,7 +242,7 @@ ALL = {
     ),
     "shop without the probe lock": _at_shop(
         "another call's effect",
-        Change(_ATTRIBUTION, "probe_lock_name(step.tool.first_name,", "probe_lock_name(step.call.step_id,"),
+        Change(_ATTRIBUTION, "{step.tool.first_name}:", "{step.call.step_id}:"),
     ),
     "shop without a baseline": _at_shop("another call's effect", Change(_ATTRIBUTION, "earlier=earlier", "earlier=()")),
     "shop whose baseline does not wait for an equal call to show": _at_shop(

@@ -83,3 +83,15 @@ def test_a_cancel_waits_for_a_lagging_lookup_while_it_has_the_lock(fault: WriteF
     scenario = Scenario(Declaration(probe="matches"), sagas, Behaviour(lag=10))
 
     assert states(scenario) == [SagaState.COMPENSATED, SagaState.COMMITTED]
+
+
+def test_a_failing_probe_leaves_a_declared_refusal_as_it_is() -> None:
+    scenario = Scenario(
+        Declaration(probe="matches"),
+        (saga("declined"),),
+        older=("paid",),
+        lookup_fault="401",
+        lookup_fault_during=(0, 70),
+    )
+
+    assert states(scenario) == [SagaState.COMPENSATED]

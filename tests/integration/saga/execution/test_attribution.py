@@ -18,6 +18,7 @@ from countermand import (
     Call,
     Countermand,
     Matches,
+    Principal,
     ProbeResult,
     Quantity,
     SagaReport,
@@ -26,6 +27,8 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.operations import settled
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
 from tests.support.own_graphs import GO, Scripted, asks, says
@@ -87,9 +90,10 @@ class Shop:
         return order
 
 
-def run(sagas: Countermand, tool: Any, what: str) -> SagaReport:
+def run(sagas: Countermand, tool: Any, what: str, user: str = "ada") -> SagaReport:
+    agent = create_agent(says(asks(tool.name, what=what), "Done."), [tool])
     try:
-        return sagas.wrap(create_agent(says(asks(tool.name, what=what), "Done."), [tool])).invoke(GO).report
+        return sagas.wrap(agent, principal=Principal(user=user)).invoke(GO).report
     except SagaRolledBack as rolled_back:
         return rolled_back.report
 
@@ -113,12 +117,13 @@ def test_a_rollback_cancels_only_the_order_that_was_recovered(sagas: Countermand
     assert (raised.value.report.state, list(shop.orders)) == ("compensated", [1, 2])
 
 
-def test_concurrent_equal_orders_each_have_their_own_effect(sagas: Countermand) -> None:
+@pytest.mark.parametrize("locks", [[], ["budget:{principal.user}"]])
+def test_concurrent_equal_orders_each_have_their_own_effect(sagas: Countermand, locks: list[str]) -> None:
     shop = Shop("429", "none", "request lost", "response lost")
-    order = shop.tool()
+    order = shop.tool(locks=locks)
 
     with ThreadPoolExecutor(3) as threads:
-        states = list(threads.map(lambda _: run(sagas, order, shop.item).state, range(3)))
+        states = list(threads.map(lambda user: run(sagas, order, shop.item, user).state, ["ada", "bob", "cy"]))
 
     assert (states, len(shop.orders)) == (["committed"] * 3, 3)
 
@@ -182,18 +187,21 @@ async def test_a_second_effect_after_a_resend_is_reported(sagas: Countermand, pr
     assert list(shop.orders) == [1, 2]
 
 
-def cart_of(items: set[str], fault: Fault, **options: Any) -> Any:
+def cart_of(items: set[str], *faults: Fault, **options: Any) -> Any:
     """A tool that adds one to a cart, whose lookup shows only the sum."""
+    left = list(faults)
 
     @compensable(
         undo=lambda call: items.discard(f"{call.key} 1"),
         probe=lambda _: Quantity(len(items), "added"),
+        probe_by="quantity",
+        locks="cart:{args.what}",
         **PROMPT,
         **options,
     )
     def add_one(what: str, step: StepContext) -> str:
         """Add an item to the cart."""
-        met = fault if step.attempt == 1 else "none"
+        met = left.pop(0) if left else "none"
         if met != "request lost":
             items.add(f"{step.key} {step.attempt}")
         if met != "none":
@@ -207,22 +215,67 @@ def cart_of(items: set[str], fault: Fault, **options: Any) -> Any:
 def test_a_quantity_is_added_to_a_cart_once(sagas: Countermand, fault: Fault) -> None:
     items = {"a", "b"}
 
-    report = run(sagas, cart_of(items, fault, locks="cart:{args.what}"), uuid.uuid4().hex)
+    report = run(sagas, cart_of(items, fault), uuid.uuid4().hex)
 
     assert (report.state, len(items)) == ("committed", 3)
 
 
-def test_a_quantity_proves_nothing_without_a_declared_lock(sagas: Countermand) -> None:
-    report = run(sagas, cart_of(set(), "response lost"), uuid.uuid4().hex)
+def test_a_quantity_needs_a_lock() -> None:
+    with pytest.raises(ToolDeclarationError, match="needs locks="):
+        Shop().tool(probe_by="quantity")
 
-    assert report.state == "needs_attention"
-    assert "needs locks=" in report.residuals[0].message
+
+async def test_the_undo_of_an_addition_does_not_pass_for_a_late_one(sagas: Countermand) -> None:
+    items: set[str] = set()
+    cart = uuid.uuid4().hex
+    add_one = cart_of(items, "none", "request lost", max_attempts=1)
+
+    with pytest.raises(SagaRolledBack) as raised:  # noqa: PT012
+        async with sagas.transaction():
+            await add_one.ainvoke({"what": cart})
+            await add_one.ainvoke({"what": cart})
+
+    assert ((await settled(await sagas.client(), raised.value.report)).state, items) == ("compensated", set())
+
+
+def test_once_per_does_not_take_a_later_equal_order_for_a_cancelled_one(sagas: Countermand) -> None:
+    shop = Shop()
+    order = shop.tool(once_per="{args.what}")
+
+    with Countermand(order, name=shop.item, settings=sagas.settings) as own:
+        run(own, order, shop.item)
+        shop.orders = {99: 0}
+        run(own, order, shop.item)
+
+    assert list(shop.orders) == [99, 2]
+
+
+def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Countermand) -> None:
+    flights: dict[str, str] = {}
+
+    @compensable(undo=lambda _: None)
+    def book(idempotency_key: str) -> None:
+        """Book a flight."""
+        flights.setdefault(idempotency_key, "booked")
+
+    @compensable(
+        undo=lambda _: flights.update(dict.fromkeys(flights, "cancelled")),
+        probe=lambda _: "booked" in flights.values() and ProbeResult(ProbeAnswer.INCOMPLETE),
+        **PROMPT,
+    )
+    def trip(what: str, step: StepContext) -> None:
+        """Book a flight, and then a hotel."""
+        book.invoke({})
+        if step.attempt == 1:
+            raise TimeoutError(what)
+
+    assert (run(sagas, trip, uuid.uuid4().hex).state, [*flights.values()]) == ("committed", ["cancelled", "booked"])
 
 
 def test_additions_to_a_cart_are_revoked_in_any_order(sagas: Countermand) -> None:
     items: set[str] = set()
     cart = uuid.uuid4().hex
-    add_one = cart_of(items, "none", locks="cart:{args.what}")
+    add_one = cart_of(items, "none")
 
     with Countermand(add_one, name=cart, settings=sagas.settings) as own:
         first, second, third = (run(own, add_one, cart) for _ in range(3))
