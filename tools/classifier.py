@@ -39,7 +39,7 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.pending import Failed, StillPending
-from countermand.saga.model.types import EffectKind, FrozenModel, ProbeAnswer, ProbeResult, UndoResult
+from countermand.saga.model.types import EffectKind, ProbeAnswer, ProbeResult, UndoResult
 from countermand.saga.pipeline.http_and_network_errors import got_no_response, retry_after_of
 from countermand.tools.call import Call
 from countermand.tools.callbacks import call_function
@@ -122,18 +122,15 @@ class OutcomeClassifier:
     def _new_matches(self, call: Call, matches: Matches) -> ProbeResult[BaseModel]:
         """Judge the records that are new since the baseline. The list is complete, so a failed one hides nothing."""
         baseline = call.step.baseline
-        if baseline is None and self.options.get("probe_by") not in {"key", "reference"}:
-            # This is the baseline itself. Whatever state its records have, none of them is the call's.
-            return ProbeResult(
-                ProbeAnswer.UNKNOWN if matches.records else ProbeAnswer.NOT_LANDED,
-                matches=dict.fromkeys(matches.besides(()), FrozenModel()),
-            )
-        new = matches.besides((baseline and baseline.earlier) or ())
-        effects = {digest: found for digest, found in new.items() if not self.matches_refusal(call.with_result(found))}
+        effects = matches.besides((baseline and baseline.earlier) or ())
+        # No record of the baseline itself is the call's, so those are not judged.
+        is_baseline = baseline is None and self.options.get("probe_by") not in {"key", "reference"}
+        if not is_baseline:
+            effects = {name: each for name, each in effects.items() if not self.matches_refusal(call.with_result(each))}
         match list(effects.values()):
             case []:
                 return ProbeResult(ProbeAnswer.NOT_LANDED)
-            case [only]:
+            case [only] if not is_baseline:
                 probed = self._found(call.with_result(only))
             case _:
                 probed = ProbeResult[BaseModel](ProbeAnswer.UNKNOWN)

@@ -12,7 +12,7 @@ import asyncio
 import json
 import mimetypes
 import uuid
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -83,6 +83,9 @@ POLL_INTERVAL = timedelta(milliseconds=100)
 """The time between two requests about a turn that is just starting or ending."""
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
+
+_START_BACKOFF = Backoff(0.05, 2, factor=1.5)
+"""The pauses between requests for a turn that has not started. Most start at once, but a queued one may wait."""
 
 _STARTS_WITHIN = 0.15
 """Seconds after which a turn that has not started may be queued, or its session may have ended."""
@@ -331,7 +334,7 @@ class ChatClient:
 
     async def _read_reports(self, ticket: AcceptedTurn, updates: asyncio.Queue[SagaReport | str | None]) -> None:
         """Query the turn's saga whenever its history has grown, until it has ended."""
-        for pause in _pauses():
+        for pause in _START_BACKOFF.seconds():
             # The turn may be queued, or Temporal may be restarting.
             with suppress(RPCError):
                 saga_id = await self._saga_of(ticket)
@@ -357,7 +360,7 @@ class ChatClient:
             TurnTerminated: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
         """
         handle = self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id)
-        pauses = _pauses()
+        pauses = _START_BACKOFF.seconds()
         while True:
             try:
                 return await handle.result()
@@ -400,11 +403,6 @@ class ChatClient:
         """Wait until the turn has ended in any way."""
         with suppress(CountermandError, RPCError):
             await self.result(ticket)
-
-
-def _pauses() -> Iterator[float]:
-    """The seconds between requests for a turn that has not started. Most start at once, but a queued one may wait."""
-    return Backoff(0.05, 2, factor=1.5).seconds()
 
 
 def _raise_errors_of(tasks: Iterable[asyncio.Task[None]]) -> None:

@@ -375,7 +375,7 @@ class ForwardRecovery:
             await await_undo(self._ledger, step)
             return step.undo.status is not CompensationStatus.FAILED
         finally:
-            step.forget_undo()
+            step.record_undone_part()
 
     async def _pause(self, retry_after: timedelta | None) -> bool:
         """Wait for the next round, and return whether there is one."""

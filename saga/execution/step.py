@@ -361,7 +361,7 @@ class SagaStep:
         """Record what tells the call's effect from equal ones. The next activity's input makes this durable."""
         self.call = self.call.model_copy(update={"baseline": baseline})
 
-    def forget_undo(self) -> None:
+    def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
         self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
         self.undo = UndoState()

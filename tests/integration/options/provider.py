@@ -115,7 +115,7 @@ def probe(call: Call) -> object:
     account = _account_of(call)
     account.probes += 1
     if account.calls == ["half"] and account.effects:
-        return ProbeResult(ProbeAnswer.INCOMPLETE)
+        return ProbeResult[Receipt](ProbeAnswer.INCOMPLETE)
     return call.args["what"] in account.effects
 
 

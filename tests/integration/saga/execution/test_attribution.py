@@ -75,7 +75,9 @@ class Shop:
         self.orders.pop(call.result["number"], None)
 
     def tool(self, **options: Any) -> Any:
-        @compensable(**{"undo": self.cancel, "probe": self.all_matches, **PROMPT, **options})
+        declared: dict[str, Any] = {"undo": self.cancel, "probe": self.all_matches, **PROMPT, **options}
+
+        @compensable(**declared)
         def order(what: str) -> dict[str, int]:
             """Order an item."""
             fault = self._faults.pop(0) if self._faults else "none"
@@ -91,7 +93,7 @@ class Shop:
 
 
 def run(sagas: Countermand, tool: Any, what: str, user: str = "ada") -> SagaReport:
-    agent = create_agent(says(asks(tool.name, what=what), "Done."), [tool])
+    agent: Any = create_agent(says(asks(tool.name, what=what), "Done."), [tool])
     try:
         return sagas.wrap(agent, principal=Principal(user=user)).invoke(GO).report
     except SagaRolledBack as rolled_back:
@@ -176,7 +178,7 @@ async def test_a_second_effect_after_a_resend_is_reported(sagas: Countermand, pr
     order = shop.tool(probe=getattr(shop, probe))
 
     async with Countermand(order, name=shop.item, settings=sagas.settings) as own:
-        result = await own.wrap(create_agent(Scripted(script=[f"order:{shop.item}"]), [order])).ainvoke(GO)
+        result: Any = await own.wrap(create_agent(Scripted(script=[f"order:{shop.item}"]), [order])).ainvoke(GO)
 
         async def is_reported() -> bool:
             report = await own.areport(result.report.id)
@@ -244,7 +246,7 @@ def test_once_per_does_not_take_a_later_equal_order_for_a_cancelled_one(sagas: C
 
     with Countermand(order, name=shop.item, settings=sagas.settings) as own:
         run(own, order, shop.item)
-        shop.orders = {99: 0}
+        shop.orders = {99: 0.0}
         run(own, order, shop.item)
 
     assert list(shop.orders) == [99, 2]
