@@ -2,7 +2,7 @@
 
 Each order makes three writes at a real HTTP server, whose state is the judge. One write meets one of the faults in
 ``completion_provider.py``, which include those of the LIMBO benchmark. All delays are real, and no tool declares
-``lands_within`` or ``visible_within``, so a run takes about 20 minutes, mostly waiting.
+``lands_within`` or ``visible_within``, so a run takes about half an hour, mostly waiting.
 
 Every contender runs the same agent in a process of its own, with a checkpointer, and resumes its orders after the kill.
 Plain LangGraph sends each tool call's id as its key. Countermand's agent has the retry middleware too.
@@ -106,12 +106,14 @@ async def run_orders(contender: Contender, orders: list[Order], folder: Path) ->
 
 
 async def run_contender(contender: Contender, orders: list[Order], folder: Path) -> dict[str, Counter[Outcome]]:
-    """Start one kind of tool after the other. Resuming all killed orders at once would overload a small machine."""
+    """Start a process for each kind of tool, in turns with the other contenders, to spare a small machine."""
+    seconds_per_kind = BETWEEN_STARTS * len(orders) / len(KINDS)
+    await asyncio.sleep(seconds_per_kind * CONTENDERS.index(contender) / len(CONTENDERS))
     running: list[asyncio.Task[dict[str, Counter[Outcome]]]] = []
     for kind in KINDS:
         of_kind = [order for order in orders if order.kind == kind]
         running.append(asyncio.create_task(run_orders(contender, of_kind, folder / kind)))
-        await asyncio.sleep(len(of_kind) * BETWEEN_STARTS)
+        await asyncio.sleep(seconds_per_kind)
     return {row: outcomes for counts in await asyncio.gather(*running) for row, outcomes in counts.items()}
 
 

@@ -47,7 +47,7 @@ Ending = Literal["committed", "compensated", "needs_attention", "raised"]
 """What is reported to an order's user. Without Countermand, a run that returns counts as committed."""
 
 _MODEL_OUTAGE = 5.0
-BETWEEN_STARTS = 1.5
+BETWEEN_STARTS = 3.0
 """Seconds. The orders start one after the other, so that load causes no further timeouts."""
 
 _BETWEEN_RESUMES = 60.0
@@ -264,7 +264,7 @@ async def run(
             running[order.id] = asyncio.create_task(ending_of(agent, sagas, order.id, resumes=resumes))
             if order.fault is Fault.EQUAL_CONCURRENT:
                 running[order.twin] = asyncio.create_task(ending_of_twin(order))
-            if order.fault not in KILLS:
+            if not resumes:
                 await asyncio.sleep(BETWEEN_STARTS)
         return {order_id: await task for order_id, task in running.items()}
 
