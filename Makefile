@@ -128,7 +128,7 @@ test-kubernetes: $(DEV) $(KUBERNETES) ## on a real API server from conda-forge: 
 	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python -m pytest -v --timeout 300 tests/kubernetes/api_server.py \
 		tests/kubernetes/revocations.py
 
-test-network: $(DEV) ## 100 orders without keys through real packet loss (needs Linux and iproute2; 6 minutes)
+test-network: $(DEV) ## 100 orders without keys through real packet loss (needs Linux and iproute2; 8 minutes)
 	$(BIN)/python -m pytest -vs --timeout 1200 tests/network/packet_loss.py
 
 test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL

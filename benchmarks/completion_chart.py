@@ -31,10 +31,11 @@ _COLOURS = {
 HEADINGS = {
     "key": "The service accepts idempotency keys",
     "probe": "No key, but a created object can be looked up",
-    "irreversible": "The same, and the writes can't be undone",
+    "irreversible": "The same, and the writes can't be undone (at its deadline, a run pauses, and is resumed later)",
     "read": "No key, but an updated object can be read",
     "nothing": "No key, and no lookup",
 }
+_ASSUMPTION = "Without a key, Countermand assumes by default that an unanswered request shows within 310 s, or never."
 
 # In pixels.
 _WIDTH = 810
@@ -64,6 +65,9 @@ def chart(bars: Bars) -> str:
     for first in range(0, len(legend), per_line):
         shapes += _legend_line(legend[first : first + per_line], top + 8)
         top += _LINE_HEIGHT
+
+    shapes.append(f'<text x="{_MARGIN}" y="{top + 22}" font-style="italic">{_ASSUMPTION}</text>')
+    top += _LINE_HEIGHT
 
     size = f"0 0 {_WIDTH} {top + _MARGIN}"
     frame = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="{size}" font-family="sans-serif" font-size="13">'
