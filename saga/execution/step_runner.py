@@ -106,8 +106,9 @@ class StepRunner:
             except asyncio.CancelledError:
                 step.cancel_before_call()
             else:
-                # The saga may have failed while the step waited.
-                if step.scheduling.is_stopped or self._ledger.failure is not None:
+                # The saga may have failed, or may have been cancelled, while the step waited.
+                is_stopped = step.scheduling.is_stopped or self._ledger.is_cancelled_before_pivot
+                if is_stopped or self._ledger.failure is not None:
                     step.cancel_before_call()
         return step.forward.outcome is None
 

@@ -122,10 +122,10 @@ async def verified_undo(
     if undone.effective and call.attempt == 1:
         grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
     is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
-    knows_own_effect = not tool.probes_by_values or bool(call.baseline and call.baseline.own)
-    if is_visible and is_recheck and tool.undoes_by_key and not knows_own_effect:
-        # The user may have repeated the call since the rollback. The key is better evidence than equal values.
-        is_visible = None
+    names_own_effect = tool.undoes_by_key or bool(call.baseline and call.baseline.own)
+    if is_visible and is_recheck and tool.probes_by_values and names_own_effect:
+        # The user may have repeated the call since the rollback, so only this very effect contradicts its undo.
+        is_visible = await _finds_very_effect(tool, call, args) or None
     if is_visible:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
 
@@ -180,6 +180,14 @@ async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, on
     if probed.answer is ProbeAnswer.UNKNOWN and len(probed.matches) <= 1:
         return None
     return probed.answer is not ProbeAnswer.NOT_LANDED
+
+
+async def _finds_very_effect(tool: ToolSpec, call: StepContext, args: BaseModel) -> bool:
+    if tool.probe is None or call.baseline is None or not call.baseline.own:
+        return False
+    with suppress(StillPending):
+        return call.baseline.own in _digests_in(await tool.probe(_as_forward_call(call), args), tool)
+    return False
 
 
 def _digests_in(probed: ProbeResult[BaseModel], tool: ToolSpec) -> set[str]:

@@ -95,3 +95,11 @@ def test_a_failing_probe_leaves_a_declared_refusal_as_it_is() -> None:
     )
 
     assert states(scenario) == [SagaState.COMPENSATED]
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(5766, id="a cancel arrives with the baseline"), pytest.param(6486, id="another's half order shows")],
+)
+def test_a_seed_that_has_found_a_fault(seed: int) -> None:
+    simulate_shop(seed)
