@@ -16,6 +16,7 @@ from countermand import (
     FrozenModel,
     Pending,
     SagaState,
+    StepContext,
     ToolRefused,
     Toolset,
     ToolUnavailable,
@@ -27,6 +28,7 @@ from countermand.operations import ResidualAction, ResidualDecision, decide, set
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaOptions
 from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
+from countermand.saga.model.tool_options import ProbeBy
 from countermand.saga.recovery.stuck import read_backlog
 from countermand.saga.recovery.terminated_saga import recover
 from countermand.testing import servers
@@ -104,30 +106,32 @@ async def test_a_rollback_outlasts_an_outage(outage: timedelta) -> None:
 
 
 @pytest.mark.parametrize(
-    ("hours", "sent", "state", "left"),
+    ("hours", "sent", "probe_by", "state", "left"),
     [
-        (0.2, False, SagaState.COMPENSATED, []),
-        (0.2, True, SagaState.NEEDS_ATTENTION, ["waiting", "in_effect"]),
-        (9, False, SagaState.NEEDS_ATTENTION, ["waiting", "in_doubt"]),
+        (0.2, False, "values", SagaState.COMPENSATED, []),
+        # By then, an equal statement may be another run's.
+        (0.2, True, "values", SagaState.NEEDS_ATTENTION, ["waiting", "in_doubt"]),
+        (0.2, True, "key", SagaState.NEEDS_ATTENTION, ["waiting", "in_effect"]),
+        (9, False, "values", SagaState.NEEDS_ATTENTION, ["waiting", "in_doubt"]),
     ],
 )
 async def test_a_pivot_is_probed_until_its_provider_is_back(
-    hours: float, sent: bool, state: SagaState, left: list[str]
+    hours: float, sent: bool, probe_by: ProbeBy, state: SagaState, left: list[str]
 ) -> None:
     bank, probed = Bank(timedelta()), list[datetime]()
     called = asyncio.Event()
 
     async def find(_call: Call) -> str | None:
         if not called.is_set():
-            # A probe without a key is also asked before the call, which is not made if that fails.
+            # A probe by values is also asked before the call.
             return None
         probed.append(activity.info().scheduled_time)
         if probed[-1] - probed[0] < timedelta(hours=hours):
             raise ToolUnavailable("down")
         return "sent" if sent else None
 
-    @irreversible(probe=find, approval="never")
-    async def send_statement() -> str:
+    @irreversible(probe=find, probe_by=probe_by, approval="never")
+    async def send_statement(step: StepContext) -> str:  # noqa: ARG001 - for a probe by key
         """Send a statement."""
         called.set()
         raise ToolUnavailable("down")
