@@ -60,7 +60,13 @@ def keyed(what: str, idempotency_key: str) -> str:
 
 
 @compensable(
-    undo=_cancel, probe=_find, probe_by="key", lands_within=timedelta(seconds=2), visible_within=timedelta(seconds=2)
+    undo=_cancel,
+    probe=_find,
+    probe_by="key",
+    lands_within=timedelta(seconds=2),
+    visible_within=timedelta(seconds=2),
+    # The attempt of a killed worker counts as running for this long.
+    timeout=timedelta(seconds=5),
 )
 def probed(what: str, call: StepContext) -> str:
     """Book each time."""
