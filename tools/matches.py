@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, SupportsFloat
 
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.errors import ToolDeclarationError
@@ -62,5 +62,5 @@ class Quantity:
             return Quantity(line["quantity"], line)
     """
 
-    amount: float
+    amount: SupportsFloat
     result: object

@@ -168,7 +168,7 @@ def test_a_network_error_that_is_declared_as_a_refusal_is_retried(sagas: Counter
     assert api.drain() == {"a": 1}
 
 
-@pytest.mark.parametrize(("kind", "fault"), [("probe", "request lost"), ("mail", "refused")])
+@pytest.mark.parametrize(("kind", "fault"), [("probe", "request lost"), ("mail", "503")])
 def test_a_call_is_not_resent_outside_its_bounds(
     impatient: Countermand, api: FlakyApi, kind: str, fault: RequestFault
 ) -> None:
