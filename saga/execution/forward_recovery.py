@@ -37,7 +37,7 @@ from countermand.saga.execution.activity_scheduling import (
     was_not_taken,
 )
 from countermand.saga.execution.ledger import SagaLedger
-from countermand.saga.execution.recovery_rules import Evidence, ProbeFinding, RecoveryAction, decide
+from countermand.saga.execution.recovery_rules import ProbeFinding, RecoveryAction, RecoveryEvidence, decide
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.execution.undo import await_undo, undo_step
@@ -320,7 +320,7 @@ class ForwardRecovery:
             return self._tool.repeatable and is_error_of_tool and not fault.not_called
         return self._tool.repeatable or self._tool.probe is not None or not self._step.forward.has_unanswered_attempt
 
-    async def _gather_evidence(self) -> Evidence:
+    async def _gather_evidence(self) -> RecoveryEvidence:
         """Probe the call, if it may have had an effect, and record in its step if that is ruled out."""
         may_have_effect = self._step.forward.has_unanswered_attempt
         may_be_hidden = workflow.now() < self._hidden_until
@@ -332,7 +332,7 @@ class ForwardRecovery:
                 self._probed = await call_probe(self._step, recovering=True)
                 finding = self._finding_of(self._probed)
                 may_be_hidden |= self._probed.too_early
-        evidence = Evidence(
+        evidence = RecoveryEvidence(
             finding=finding,
             may_have_effect=may_have_effect,
             may_be_hidden=may_be_hidden,
@@ -355,7 +355,7 @@ class ForwardRecovery:
             return ProbeFinding.NOTHING
         return ProbeFinding.CANNOT_TELL if probed.failure else _FINDINGS[probed.answer]
 
-    async def _prepare_resend(self, evidence: Evidence) -> bool:
+    async def _prepare_resend(self, evidence: RecoveryEvidence) -> bool:
         """Return whether a process can resend the call, and count a resend that only the probe has made safe."""
         if not await self._has_caller():
             return False

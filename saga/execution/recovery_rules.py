@@ -44,7 +44,7 @@ class RecoveryAction(Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evidence:
+class RecoveryEvidence:
     """All that decides about a call whose latest attempt has no result.
 
     Attributes:
@@ -73,7 +73,7 @@ class Evidence:
         return not self.may_have_effect or (self.finding is ProbeFinding.NOTHING and not self.may_be_hidden)
 
 
-def decide(evidence: Evidence) -> RecoveryAction:
+def decide(evidence: RecoveryEvidence) -> RecoveryAction:
     """Apply the table at the top of this module."""
     if evidence.proves_absence:
         return RecoveryAction.RESEND if evidence.has_attempts_left else RecoveryAction.GIVE_UP
@@ -85,7 +85,7 @@ def decide(evidence: Evidence) -> RecoveryAction:
     return _decide_without_key(evidence)
 
 
-def _decide_without_key(evidence: Evidence) -> RecoveryAction:
+def _decide_without_key(evidence: RecoveryEvidence) -> RecoveryAction:
     if evidence.finding is ProbeFinding.CANNOT_TELL:
         return RecoveryAction.GIVE_UP
     if evidence.finding is ProbeFinding.UNAVAILABLE:

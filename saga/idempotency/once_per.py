@@ -45,7 +45,7 @@ _PAUSES = tuple(Backoff(0.1).seconds(total=3))
 
 
 @dataclass(frozen=True)
-class _Recorded:
+class _RecordedAction:
     """An action's state by its saga's account. If it is ``done``, its ``step`` had its effect by the time ``ended``."""
 
     state: OncePerStateName
@@ -122,7 +122,7 @@ class ActionFinder:
         is_own = claimant in action.finished
         if is_own:
             own = _claiming_step(await all_steps(client, claimant.saga_id, claimant.execution), claimant, name)
-            recorded = _ended_with(own) if own else _Recorded("undecided")
+            recorded = _ended_with(own) if own else _RecordedAction("undecided")
         else:
             recorded = await _left_by(client, records, claimant, name)
         step = recorded.step
@@ -154,14 +154,14 @@ def _name_of(action: OncePerLookup, namespace: str) -> str:
     return f"{ACTION}{action.tool[:64]}:{scope[-32:]}"
 
 
-async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> _Recorded:
+async def _left_by(client: Client, records: SagaRecordStore, key: StepId, name: str) -> _RecordedAction:
     """Return the state in which the step ``key``, which claimed the action, has left it."""
     last = await _last_workflow_of(client, key)
     closed = await records.find(client, key.saga_id, key.execution)
     if last is None:
         # Only the record can tell. Without one, nothing shows that the call had no effect.
         if closed is None:
-            return _Recorded("undecided")
+            return _RecordedAction("undecided")
         return _ended_with(_claiming_step(closed.steps, key, name), closed.decided)
 
     if closed is not None and _is_recorded(last, closed):
@@ -180,17 +180,19 @@ async def _last_workflow_of(client: Client, key: StepId) -> WorkflowExecutionDes
     return max(workflows, key=lambda workflow: workflow.start_time, default=None)
 
 
-async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription, key: StepId, name: str) -> _Recorded:
+async def _left_in_workflows(
+    client: Client, last: WorkflowExecutionDescription, key: StepId, name: str
+) -> _RecordedAction:
     """Return the state of an action whose saga has no record that is up to date. ``last`` is its newest workflow."""
     # Only a report shows what an operator has done by hand.
     report = await _report_of(client, last.id)
     call_key = call_key_of(key)
     if report and any(step.key == call_key and _has_no_effect(step) for step in report.steps):
-        return _Recorded("free")
+        return _RecordedAction("free")
 
     is_committed = last.typed_search_attributes.get(SAGA_STATE) in LASTING
     if not is_committed and last.status is WorkflowExecutionStatus.RUNNING:
-        return _Recorded("undecided")
+        return _RecordedAction("undecided")
 
     steps = await all_steps(client, key.saga_id, key.execution)
     step = _claiming_step(steps, key, name)
@@ -198,7 +200,7 @@ async def _left_in_workflows(client: Client, last: WorkflowExecutionDescription,
     if is_committed or step is None:
         return _ended_with(step)
     # The saga has made the call and has not committed, so the call may yet be undone.
-    return _Recorded("undecided")
+    return _RecordedAction("undecided")
 
 
 def _claiming_step(steps: Iterable[RecordedStep], key: StepId, name: str) -> RecordedStep | None:
@@ -227,15 +229,15 @@ async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
     return await read_report(client, workflow_id)
 
 
-def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _Recorded:
+def _ended_with(step: RecordedStep | None, decided: datetime | None = None) -> _RecordedAction:
     """The state of an action whose saga has ended with this step; ``step`` is None if the call was never made."""
     if step is None or not step.in_effect:
-        return _Recorded("free")
+        return _RecordedAction("free")
     if step.compensation is CompensationStatus.PENDING:
-        return _Recorded("undecided")
+        return _RecordedAction("undecided")
     if step.outcome is CallOutcome.DONE and step.result is not None:
-        return _Recorded("done", step, step.ended or decided)
-    return _Recorded("in_doubt")
+        return _RecordedAction("done", step, step.ended or decided)
+    return _RecordedAction("in_doubt")
 
 
 def _has_no_effect(step: StepReport) -> bool:

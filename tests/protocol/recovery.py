@@ -13,7 +13,7 @@ from enum import Enum, auto
 from itertools import product, starmap
 from typing import Literal, NamedTuple
 
-from countermand.saga.execution.recovery_rules import Evidence, ProbeFinding, RecoveryAction, decide
+from countermand.saga.execution.recovery_rules import ProbeFinding, RecoveryAction, RecoveryEvidence, decide
 
 _FAULTS = 3
 
@@ -161,7 +161,7 @@ def _attempt(state: CallState, tool: Tool) -> Iterator[CallState]:
 
 def _recover(state: CallState, finding: ProbeFinding, tool: Tool, mistake: Mistake | None) -> Iterator[CallState]:
     """One round of ``ForwardRecovery._recover``."""
-    evidence = Evidence(
+    evidence = RecoveryEvidence(
         finding=_MISREAD.get((mistake, finding), finding),
         may_be_hidden=_may_be_hidden(state, mistake),
         has_key=tool.key,
