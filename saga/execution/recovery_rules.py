@@ -6,6 +6,7 @@ The first row that fits decides::
     no attempt can have had an effect                          resend
     the probe finds the call's effect                          adopt that as the call's result
     it fails or finds a part, and the key may have expired     wait
+    no probe can tell, and the key may have expired            give up: the step is in doubt
     the provider takes keys, or the call only reads            resend
     there is no probe, or it can't tell                        give up: the step is in doubt
     the probe fails, or a request may still land or show       wait
@@ -80,9 +81,14 @@ def decide(evidence: RecoveryEvidence) -> RecoveryAction:
     if evidence.finding is ProbeFinding.EFFECT:
         return RecoveryAction.ADOPT
     if evidence.has_key and evidence.has_attempts_left:
-        needs_probe = evidence.is_key_old and evidence.finding in {ProbeFinding.UNAVAILABLE, ProbeFinding.PART}
-        return RecoveryAction.WAIT if needs_probe else RecoveryAction.RESEND
+        return _decide_with_key(evidence)
     return _decide_without_key(evidence)
+
+
+def _decide_with_key(evidence: RecoveryEvidence) -> RecoveryAction:
+    if not evidence.is_key_old or evidence.finding is ProbeFinding.NOTHING:
+        return RecoveryAction.RESEND
+    return RecoveryAction.GIVE_UP if evidence.finding is ProbeFinding.CANNOT_TELL else RecoveryAction.WAIT
 
 
 def _decide_without_key(evidence: RecoveryEvidence) -> RecoveryAction:

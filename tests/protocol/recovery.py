@@ -107,7 +107,7 @@ def violations(tool: Tool, mistake: Mistake | None = None) -> set[str]:
 
 def _can_commit(state: CallState, tool: Tool) -> bool:
     if len(state.rows) != 1:
-        return tool.key or tool.probe
+        return tool.probe or (tool.key and not state.is_key_old)
     if tool.key:
         return not state.is_key_old
     return tool.probe and (tool.undo or tool.resumes)
@@ -135,8 +135,8 @@ def _world(state: CallState, tool: Tool) -> Iterator[CallState]:
         yield _sent(state._replace(paused=state.paused - 1), _request(state, tool))
     for row in state.shown.symmetric_difference(state.rows):
         yield state._replace(shown=state.shown ^ {row})
-    # A key outlasts the sum of the delays. Without a probe, it has to outlast the recovery.
-    if tool.key and tool.probe and state.phase == "recover" and not _may_be_hidden(state, None):
+    # A key outlasts the sum of the delays.
+    if tool.key and state.phase == "recover" and not _may_be_hidden(state, None):
         yield state._replace(remembered=frozenset(), is_key_old=True)
 
 
