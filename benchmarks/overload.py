@@ -79,7 +79,10 @@ def tool_for(scenario: str) -> SagaTool:
         return sell(show)
 
     declare = compensable(
-        undo=refund, locks="stock" if scenario == "lock" else (), price=price if scenario in PRICED else None
+        undo=refund,
+        locks="stock" if scenario == "lock" else (),
+        price=price if scenario in PRICED else None,
+        alternatives=[],
     )
     return declare(StructuredTool.from_function(sell, None if scenario == "threads" else asell))
 

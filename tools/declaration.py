@@ -59,7 +59,7 @@ _VALUES = (
     "list_effects",
     "max_attempts",
     "money",
-    "on_failure",
+    "optional",
     "once_per",
     "outbox",
     "paid_by",
@@ -115,6 +115,12 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
     if probe := options.get("probe"):
         tool = _with_probe(tool, probe, options.get("probe_by", "values"), classifier)
     if callable(price := options.get("price")):
+        if options.get("alternatives") is None:
+            # By default, a payment to Bob would replace a refused one to Alice.
+            raise ToolDeclarationError(
+                f"tool {tool.name!r} has a price: list the arguments that may change after a refusal, as in "
+                "alternatives=['card'], or declare alternatives=[]"
+            )
         tool = _with_price(tool, price, classifier)
     if owns := options.get("owns"):
         tool = _with_owns(tool, owns, classifier)

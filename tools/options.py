@@ -11,7 +11,7 @@ from typing_extensions import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Money
-from countermand.saga.model.tool_options import ListedEffect, MoneyMove, OnFailure, ProbeBy
+from countermand.saga.model.tool_options import ListedEffect, MoneyMove, ProbeBy
 from countermand.tools.call import Call
 from countermand.tools.callbacks import Function
 
@@ -69,8 +69,7 @@ class ToolOptions(TypedDict, total=False):
             for a read that is a step.
         max_attempts: The most attempts at a call; 1 turns resends off. By default, a transient fault is retried until
             the recovery deadline.
-        on_failure: What follows a failure that has left no effect: ``rollback``, the default for an effect, or
-            ``continue``.
+        optional: Whether a run may commit after a refusal or an outage of this tool; by default, only if it reads.
         after: The tools whose calls in the same message must succeed before this one starts.
         provider: The account whose rate in ``COUNTERMAND_PROVIDER_RATES`` the tool shares.
         formerly: The tool's names in earlier releases, the oldest first.
@@ -87,7 +86,7 @@ class ToolOptions(TypedDict, total=False):
 
     timeout: Annotated[_Duration, Field(gt=timedelta())] | None
     max_attempts: Annotated[int, Field(ge=1)] | None
-    on_failure: OnFailure | None
+    optional: bool | None
     after: Sequence[_Name]
     provider: _Name | None
     formerly: _Name | Sequence[_Name]
@@ -109,7 +108,8 @@ class EffectOptions(ToolOptions, total=False):
         lands_within: How long the provider may take to apply a request that has reached it; by default three minutes.
         visible_within: How long a lookup or an undo may then miss the effect; by default 10 seconds.
         interrupts_first: Whether the tool has no effect before its last ``interrupt()``.
-        alternatives: The arguments in which a later call may differ from a refused one, and still replace it.
+        alternatives: The arguments in which a later call may differ from a refused one, and still replace it. By
+            default a model may change any; a tool with a ``price`` must list them.
         locks: The objects that no other saga may change until this one ends: ``"cart:{principal.user}"``.
         once_per: The business action that must happen once: ``"{args.order_id}"``. A repeat gets the first result.
         price: Returns the call's price as ``Money``; or ``"free"``. A limit on spending refuses a tool without it.

@@ -147,6 +147,10 @@ class GraphTools:
             return [tool.definition.tool] if isinstance(tool, SagaTool) else []
         return name_index.variants(name_index.current_name(name))
 
+    def is_optional(self, name: str, *, in_subgraph: bool) -> bool:
+        """Whether every tool that a name may mean is declared ``optional``."""
+        return {tool.optional for tool in self.declarations(name, in_subgraph=in_subgraph)} == {True}
+
     def has_effect(self, name: str, *, in_subgraph: bool) -> bool:
         """Whether a call with this name may be one of a declared tool with an effect."""
         if name in self._own and not in_subgraph:

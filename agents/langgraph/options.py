@@ -28,6 +28,10 @@ from countermand.saga.workflows.messages import RollbackMode
 OnRollback = Literal["raise", "return"]
 OnUndeclared = Literal["report", "refuse"]
 OnFork = Literal["tell", "undo"]
+InterruptMode = Literal["commit", "hold"]
+OnInterrupt = InterruptMode | Mapping[str, InterruptMode]
+"""What a pause means: for the whole graph, or by the path of its node."""
+
 CommitCheck = Callable[[Any, SagaReport], bool | Awaitable[bool]]
 """The user's test of a run's final state and report. The saga commits only if that test passes."""
 
@@ -66,6 +70,17 @@ def _are_names(value: object) -> bool:
     return all(type(name) is str for name in cast("Collection[object]", value))
 
 
+def _interrupt_modes(value: object) -> Mapping[object, object]:
+    """The value of ``on_interrupt`` as a mapping, whichever form it has."""
+    if isinstance(value, Mapping):
+        return cast("Mapping[object, object]", value)
+    return {} if value is None else {"*": value}
+
+
+def _are_interrupt_modes(value: object) -> bool:
+    return all(type(node) is str and mode in get_args(InterruptMode) for node, mode in _interrupt_modes(value).items())
+
+
 @dataclass(frozen=True, kw_only=True)
 class TransactionOptions:
     """The arguments of ``Countermand.wrap`` and ``Countermand.transaction``, whose docstrings describe them."""
@@ -86,6 +101,7 @@ class TransactionOptions:
 
     check: CommitCheck | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST_GRAPH))
     may_end_early: Collection[str] = field(default=(), metadata=_rule(OptionNestingRule.OUTERMOST_GRAPH))
+    on_interrupt: OnInterrupt | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST_GRAPH))
     on_fork: OnFork = field(
         default="tell",
         metadata=_rule(OptionNestingRule.OUTERMOST_GRAPH, not_served="its user chooses what each edit undoes"),
@@ -126,6 +142,7 @@ class TransactionOptions:
             "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
             "reads": (_are_names, names),
             "may_end_early": (_are_names, names),
+            "on_interrupt": (_are_interrupt_modes, "'commit' or 'hold', or one for each node: {'listen': 'commit'}"),
             "principal": (_is_a(Principal, Callable, NoneType), "Principal(user=...), or a function that returns one"),
             "policy": (_is_a(Policy, NoneType), "Policy(...)"),
             "progress": (_is_a(bool), "True or False"),
@@ -150,6 +167,11 @@ class TransactionOptions:
 
     def check_servable(self) -> None:
         """Raise ``CountermandError`` for an option that would have no effect in a served graph."""
+        if "commit" in _interrupt_modes(self.on_interrupt).values():
+            raise CountermandError(
+                f"a served graph can't have on_interrupt={self.on_interrupt!r}, as its next message is new input: "
+                "end each turn at END"
+            )
         for name, value in self.explicitly_set().items():
             if reason := _NOT_SERVED[name]:
                 raise CountermandError(

@@ -15,19 +15,22 @@ These coroutines run on the engine's loop. They use the checkpointer through a `
 import asyncio
 import time
 import uuid
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
+from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.scope import CallScope
 from countermand.agents.langgraph.internals import CHECKPOINTER, awaited_nodes, configured, is_pause
 from countermand.agents.langgraph.options import TransactionOptions
 from countermand.agents.langgraph.task_positions import PositionSegment
+from countermand.agents.langgraph.threads.branches import TurnEnd
 from countermand.agents.langgraph.threads.checkpointer import GuardedCheckpointer
 from countermand.agents.langgraph.threads.commit_checks import check_result, check_session_limit, needs_check
 from countermand.agents.langgraph.threads.idempotent_requests import FinalRunOutput, RequestDeduplicator, RunArguments
@@ -57,6 +60,7 @@ class WrappedGraphRun:
     Attributes:
         owns: Whether the transaction ends with this run, and not with a block around it.
         scope: The scope of the run's calls.
+        undeclared_pause: The error to raise, if the run has paused after an effect without ``on_interrupt``.
         repeated: If the run repeats a request, the result of the first delivery. The graph is then not run.
     """
 
@@ -65,6 +69,7 @@ class WrappedGraphRun:
         self.transaction = transaction
         self.owns = owns
         self.repeated: FinalRunOutput | None = None
+        self.undeclared_pause: CountermandError | None = None
         self._options = options
         self._start = start
         # Whether this run resumes one that was paused, and whether it has paused itself.
@@ -124,6 +129,18 @@ class WrappedGraphRun:
     def must_begin(self) -> bool:
         """Whether ``begin`` has to run before the graph, since the run may continue or repeat an earlier one."""
         return self._resolver is not None or self._deduplicator.key is not None or self.tracker.completion.continues
+
+    @property
+    def may_end_at_pause(self) -> bool:
+        """Whether the next chunks have to wait for the saga's end, since their reader may leave at an interrupt."""
+        pauses = self.tracker.pauses
+        return pauses.may_end_saga or (self._root.interrupted and pauses.may_name_breakpoint)
+
+    @property
+    def open_interrupts(self) -> tuple[Interrupt, ...]:
+        """The interrupts that still take an answer after the saga's end."""
+        updater = self._resolver.updater if self._resolver else None
+        return self._root.interrupts if updater and updater.keeps_pause else ()
 
     @property
     def must_save(self) -> bool:
@@ -346,7 +363,9 @@ class WrappedGraphRun:
         has_stopped_at_interrupt = error is None and root.stopped
         # ``GraphDrained`` ends a run that was asked to stop between two supersteps, as when its worker exits.
         pauses = has_stopped_at_interrupt or is_pause(error) or isinstance(error, GraphDrained)
-        if pauses:
+        if has_stopped_at_interrupt and await self._pause_commits(caller):
+            await self._end_turn(caller)
+        elif pauses:
             await self._pause_or_fail(caller)
 
         if is_failure(error):
@@ -359,6 +378,28 @@ class WrappedGraphRun:
                 self.tracker.completion.graph_ended(root, failed=True)
         elif error is None and not pauses:
             await self._reach_end(caller)
+
+    async def _pause_commits(self, caller: WaitingCaller) -> bool:
+        """Whether the run's pause ends a turn. A pause that lacks its declaration fails the transaction."""
+        pauses = self.tracker.pauses
+        next_nodes: Collection[str] = ()
+        if self._thread and pauses.may_name_breakpoint:
+            next_nodes = (await replace(self._thread, checkpoint_id=None).state(caller)).next
+        try:
+            return pauses.commits(next_nodes)
+        except CountermandError as undeclared:
+            self.undeclared_pause = undeclared
+            self.transaction.fail(undeclared)
+            return False
+
+    async def _end_turn(self, caller: WaitingCaller) -> None:
+        """Judge a paused run like one that has reached its end."""
+        pauses = self.tracker.pauses
+        for task in pauses.tasks:
+            self.transaction.call_log.unfinished.stop_waiting_for(task.position)
+        if self._resolver and self._resolver.updater:
+            self._resolver.updater.turn_end = TurnEnd(pauses.positions, self.tracker.last_call_ids())
+        await self._reach_end(caller)
 
     async def _pause_or_fail(self, caller: WaitingCaller) -> None:
         """Pause an interrupted run. If nothing can resume it, its effects so far must not commit."""
@@ -394,7 +435,7 @@ class WrappedGraphRun:
 
     async def _reach_end(self, caller: WaitingCaller) -> None:
         """Account for a graph that has returned."""
-        self.tracker.completion.run_ended()
+        self.tracker.completion.run_ended(is_paused=self._root.stopped)
         if not self.owns:
             # The block around the run may try it again.
             self.tracker.completion.graph_ended(self._root, failed=False)
@@ -411,7 +452,8 @@ class WrappedGraphRun:
                 await check_session_limit(transaction, self._resolver.thread, caller, since=self._resolver.since)
             if check and needs_check(transaction, is_own=self.owns):
                 await check_result(check, output, transaction, caller)
-            if self.owns:
+            # A repeat of a paused run needs its interrupts too, which only the thread has.
+            if self.owns and not self._root.stopped:
                 await self._deduplicator.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)

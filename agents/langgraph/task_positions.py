@@ -138,6 +138,13 @@ def child_of(parent: TaskPosition, position: TaskPosition) -> ChildTaskId | None
     return None
 
 
+def node_of(position: TaskPosition) -> TaskPosition:
+    """The position of the node within which a ``@task`` runs; for any other task, its own."""
+    while position and position[-1].graph == CALLED:
+        position = position[:-1]
+    return position
+
+
 def without_numbers(position: TaskPosition) -> list[str]:
     """A position without its supersteps and the numbers of its children.
 
@@ -197,3 +204,15 @@ def is_replaced(made_at: TaskPosition, *, by: TaskPosition) -> bool:
 def is_from_step(made_at: TaskPosition, *, parent: TaskPosition, graph: str, step: int) -> bool:
     """Whether a task belongs to this superstep of a graph, or to a later one."""
     return is_within(made_at, parent, graph) and made_at[len(parent)].step >= step
+
+
+def may_run_again(made_at: TaskPosition, paused: TaskPosition) -> bool:
+    """Whether resuming a paused task may repeat another: one around it, or a ``@task`` or subgraph of one of these."""
+    if made_at[:1] != paused[:1]:
+        return False
+    apart = first_difference(made_at, paused)
+    if apart is None:
+        return True
+    # A graph continues from its checkpoint, which has the results of its other tasks.
+    own, theirs = apart
+    return own.graph != theirs.graph or own.graph == CALLED

@@ -178,6 +178,7 @@ class _SagaStream:
         self._options = options
         self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
         self._chunks = StreamChunkFormat(graph, options)
+        self._withheld: list[object] = []
         # A stream that a block has opened belongs to that block, even if it is read after the block's end.
         self._opened_in = _open(current_scope(config))
 
@@ -200,6 +201,8 @@ class _SagaStream:
             source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             with closing(source) as chunks:
                 for chunk in chunks:
+                    if self._withholds(run, chunk):
+                        continue
                     if run.must_save:
                         SyncCaller(submit, run.save).wait()
                     with run.yielding_chunk():
@@ -218,7 +221,7 @@ class _SagaStream:
         yield from self._progress_of(ending)
         yield from self._conclude(run, ending.outcome.result(), error)
 
-    async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
+    async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901, PLR0912 - it has no 'yield from'
         """Run the graph as a saga, and yield the chunks of ``astream``. The steps are those of ``chunks``."""
         await self._wait_to_start()
         run = self._begin()
@@ -241,6 +244,8 @@ class _SagaStream:
             source = self._arepeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             async with aclosing(source) as chunks:
                 async for chunk in chunks:
+                    if self._withholds(run, chunk):
+                        continue
                     if run.must_save:
                         await AsyncCaller(submit, run.save).wait()
                     with run.yielding_chunk():
@@ -358,6 +363,12 @@ class _SagaStream:
 
     # The end of a run.
 
+    def _withholds(self, run: WrappedGraphRun, chunk: object) -> bool:
+        """Keep the last chunks of a turn back until its saga has ended. Returns whether this is one of them."""
+        if self._withheld or run.may_end_at_pause:
+            self._withheld.append(chunk)
+        return bool(self._withheld)
+
     def _conclude(
         self, run: WrappedGraphRun, finished: TransactionFinished | None, error: Exception | None
     ) -> Iterator[object]:
@@ -368,9 +379,11 @@ class _SagaStream:
             finished: How its transaction has ended; None if a block around the run decides that.
             error: What the graph has raised.
         """
+        error = error or run.undeclared_pause
         if finished is None:
             if error is not None:
                 raise error
+            yield from self._withheld
             return
 
         self._ended.append(finished)
@@ -382,6 +395,8 @@ class _SagaStream:
             yield from self._conclude_without_commit(run, finished, report, error)
         elif failure := error or finished.failure:
             raise failure
+        else:
+            yield from self._withheld
 
     def _conclude_without_commit(
         self, run: WrappedGraphRun, finished: TransactionFinished, report: SagaReport, error: Exception | None
@@ -394,6 +409,7 @@ class _SagaStream:
             raise finished.note_on(own_error)
         if error is None and (undid_nothing(report) or finished.is_only_incomplete):
             # The run had no effect, or its effects were kept despite a gap in its work. So its answer is still true.
+            yield from self._withheld
             return
 
         # A graph that has raised has no output.
@@ -418,7 +434,9 @@ class _SagaStream:
         added = added or notice_messages([], report, finished.notice)
         yield from self._chunks.of_notice(added[-1])
         yield from self._chunks.of("updates", {WRITER: {"messages": added}})
-        yield from self._chunks.of("values", state or {"messages": added})
+        if run.open_interrupts:
+            yield from self._chunks.of("updates", {"__interrupt__": run.open_interrupts})
+        yield from self._chunks.of("values", state or {"messages": added}, run.open_interrupts)
 
     def _progress_of(self, caller: SyncCaller[Any]) -> Iterator[object]:
         """Wait for work on the engine's loop, and yield its events as chunks."""

@@ -28,6 +28,7 @@ from countermand.agents.langgraph.internals import AnyGraph
 from countermand.agents.langgraph.options import (
     CommitCheck,
     OnFork,
+    OnInterrupt,
     OnRollback,
     OnUndeclared,
     PrincipalSource,
@@ -168,6 +169,7 @@ class Countermand:
         keep_open: timedelta | None = None,
         reads: Collection[str] = (),
         undeclared: OnUndeclared = "report",
+        on_interrupt: OnInterrupt | None = None,
         on_fork: OnFork = "tell",
         check: CommitCheck | None = None,
         may_end_early: Collection[str] = (),
@@ -201,6 +203,9 @@ class Countermand:
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
             undeclared: What happens to any other undeclared tool. With ``report``, a rollback names it if it has run.
                 With ``refuse``, the run stops before that tool starts.
+            on_interrupt: Whether a node's own ``interrupt()`` ends a turn (``commit``), or pauses unfinished work
+                (``hold``); or one of these by node: ``{"listen": "commit"}``. Without it, such a pause after an effect
+                fails the run.
             on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
                 the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
             check: A function, sync or async, that gets the final state and the report of a run before its commit and
@@ -235,6 +240,7 @@ class Countermand:
             keep_open=keep_open,
             reads=reads,
             undeclared=undeclared,
+            on_interrupt=on_interrupt,
             on_fork=on_fork,
             check=check,
             may_end_early=may_end_early,

@@ -374,7 +374,7 @@ class SagaStep:
 
     def isolate_failure(self) -> None:
         """Have the executor undo only this step if it fails, and not the whole saga."""
-        self.tool = replace(self.tool, on_failure="continue")
+        self.tool = replace(self.tool, optional=True)
 
     def adopt(self, *, queue: str | None, request: str) -> None:
         """Move a running step to the process that has sent its call again. Any further attempt runs there."""

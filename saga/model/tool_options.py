@@ -11,7 +11,6 @@ Approval = Literal["never", "always", "irreversible"]
 ProbeBy = Literal["values", "locks", "quantity", "key", "reference"]
 """How a probe finds its call; see ``tools/declaration.py``."""
 
-OnFailure = Literal["rollback", "continue"]
 MoneyMove = Literal["hold", "capture", "refund"]
 
 

@@ -24,7 +24,6 @@ from countermand.saga.model.tool_options import (
     Approval,
     ListedEffect,
     MoneyMove,
-    OnFailure,
     ProbeBy,
 )
 from countermand.saga.model.types import (
@@ -125,7 +124,7 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     declared_timeout: timedelta | None = None
     max_attempts: int | None = None
     independent_undo: bool = False
-    on_failure: OnFailure | None = None
+    optional: bool | None = None
     after: tuple[str, ...] = ()
     provider: str | None = None
     argument_ids: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
@@ -217,8 +216,9 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     @property
     def fails_saga(self) -> bool:
         """Whether the saga rolls back when the call's last attempt has failed."""
-        default = "continue" if self.effect is EffectKind.READ else "rollback"
-        return (self.on_failure or default) == "rollback"
+        if self.optional is None:
+            return self.effect is not EffectKind.READ
+        return not self.optional
 
     @property
     def money_fields(self) -> list[str]:

@@ -40,6 +40,11 @@ class OverlappingCall:
             return False
         return self.step.scheduling.queued or self.step.forward.outcome is CallOutcome.DONE
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the call is made again when its run is resumed: after its approval, or its own interrupt."""
+        return self.deferred or (self.step is not None and self.step.forward.not_called)
+
     async def others_succeed(self) -> bool:
         """Wait for the overlapping calls, and return whether all of them succeeded or were queued."""
         await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
@@ -48,7 +53,7 @@ class OverlappingCall:
     def _awaited(self) -> list["OverlappingCall"]:
         """Return the overlapping calls that this irreversible call waits for."""
         overlapping = [*self.earlier, *self._independent_later_calls()]
-        return [call for call in overlapping if not call.deferred]
+        return [call for call in overlapping if not call.is_paused]
 
     def _independent_later_calls(self) -> list["OverlappingCall"]:
         """Return the later calls that don't wait for this call themselves. Waiting for the rest would be a deadlock."""

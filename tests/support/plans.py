@@ -82,7 +82,7 @@ async def _call(saga: WorkflowSaga, step: PlannedStep, earlier: Sequence[JsonObj
     try:
         result: BaseModel = await saga.run(tool, args, waive_approval=step.waive_approval)
     except ToolUnavailable:
-        if tool.on_failure != "continue":
+        if not tool.optional:
             raise
         return {}
     return result.model_dump(mode="json")

@@ -202,7 +202,8 @@ class ParallelCallOrder:
         """Raise if a call that this one needs has failed; or else, if such a call has paused the run."""
         needed = [other for other in self._before(call) if call.needs(other)]
         for other in needed:
-            if other.status is ParallelCallStatus.FAILED:
+            may_fail = other.tool is not None and other.tool.optional and not call.is_declared_after(other)
+            if other.status is ParallelCallStatus.FAILED and not may_fail:
                 raise PolicyRefused("after", f"not run, since it depends on {other.name}, which has failed")
         for other in needed:
             if other.status is not ParallelCallStatus.PAUSED or other.interrupt is None:

@@ -15,7 +15,7 @@ from langchain_core.tools import ToolException
 
 from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult
 from countermand.agents.langgraph.internals import is_pause
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
@@ -68,8 +68,7 @@ def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, 
     call_id = invocation.call_id
     if call_id is None and attempt.refused:
         return attempt.refused[0]
-    # The tool's own ``interrupt()`` has to reach the graph, also from a model's call.
-    if call_id is None or is_pause(attempt.raised):
+    if call_id is None or _is_left_to_graph(invocation, attempt):
         raise attempt.raised or ToolRefused(error)
 
     message = message_in(attempt.refused[0]) if attempt.refused else None
@@ -80,6 +79,15 @@ def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, 
         return attempt.refused[0]
     text = masked_refusal(without_detail(_text_of_refusal(invocation, attempt, error))) + warning
     return _as_content(invocation, ToolMessage(text, name=invocation.tool.name, tool_call_id=call_id, status="error"))
+
+
+def _is_left_to_graph(invocation: ToolInvocation, attempt: ToolAttemptResult) -> bool:
+    """Whether a tool's exception or interrupt reaches its graph, as without us. Only a declaration prevents that."""
+    meaning = attempt.meaning
+    if attempt.raised is None or isinstance(attempt.raised, ToolUnavailable) or isinstance(meaning, ToolRefused):
+        return False
+    is_outage = isinstance(meaning, ToolUnavailable) and meaning.kind.is_transient
+    return not (is_outage and invocation.tool.declaration.optional)
 
 
 def of_inner_call(invocation: ToolInvocation, attempt: ToolAttemptResult, reply: SagaReply) -> object:

@@ -208,7 +208,8 @@ class CallScope:
         record = self.transaction.call_log.enter(CallSite(task.position, by_model=call_id is not None), name, None)
         record.refuse(f"{name}: {why}")
         record.add_id(call_id)
-        record.apply_rollback_option(may_be_refused=self.may_continue)
+        is_optional = self.transaction.graph_tools.is_optional(name, in_subgraph=len(task.position) > 1)
+        record.apply_rollback_option(may_be_refused=self.may_continue or is_optional)
         if isinstance(args := as_json(given), dict):
             record.record_arguments(args, describe_call(name, args))
 
@@ -368,7 +369,7 @@ class CallScope:
         # Only a step waits for the other calls of its message (``parallel_calls.py``).
         is_ordered = bool(declared.after)
         # Only a step can fail its saga, and is polled while it is pending.
-        needs_executor = declared.on_failure is not None or tool.definition.may_be_pending
+        needs_executor = declared.fails_saga or tool.definition.may_be_pending
         return (
             has_rule or needs_guard or takes_key_or_context or is_ordered or needs_executor or runs_on_worker(declared)
         )

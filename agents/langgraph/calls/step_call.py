@@ -32,10 +32,8 @@ from countermand.agents.langgraph.calls import results
 from countermand.agents.langgraph.calls.task_context import TaskContext, agent_in
 from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult, ToolRunner
 from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, ToolTraits
-from countermand.agents.langgraph.deduplication.refused_calls import allows_corrections, correctable_by, digests_of_ids
 from countermand.agents.langgraph.deduplication.suspected_duplicates import check_not_duplicate
 from countermand.agents.langgraph.internals import is_pause, skip_resume_values
-from countermand.agents.langgraph.task_positions import CALLED
 from countermand.agents.langgraph.tool_arguments import (
     edited,
     injected_by_caller,
@@ -119,16 +117,15 @@ class StepCall:
         calls_in_message = task.calls_of(self._tool.name)
         is_inner = self._outer is not None
         self._by_model = has_call_id or is_inner or calls_in_message > 0
-        is_in_subgraph = len(task.position) > 1 and task.position[-1].graph != CALLED
         self._site = CallSite(
             task.position,
             # If the message has only one call of the tool, a second call from that node is the node's own retry.
             by_model=has_call_id or is_inner or calls_in_message > 1,
             is_inner=is_inner,
             only_call=task.only_call == self._tool.name,
-            job=task.job() if self._by_model and is_in_subgraph else "",
             injected=injected_by_caller(invocation),
-            messages=task.messages,
+            messages=task.messages if self._by_model else (),
+            refusals_in_prompt=task.refusals_in_prompt(),
         )
         self._record = transaction.call_log.enter(self._site, self._tool.name, without_defaults(self._tool, args))
         # A new record has no description until ``_describe`` runs.
@@ -145,10 +142,10 @@ class StepCall:
 
     def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
         """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
-        declared = self._invocation.tool.definition.declared
+        alternatives = self._invocation.tool.definition.declared.options.get("alternatives")
         traits = ToolTraits(
             parameters=parameters_of(self._tool),
-            alternatives=frozenset(declared.options.get("alternatives") or ()),
+            alternatives=None if alternatives is None else frozenset(alternatives),
             uses_outbox=self._tool.outbox,
             # ``once_per`` takes a lock on its action.
             takes_locks=bool(self._tool.locks or self._tool.once_per),
@@ -156,13 +153,11 @@ class StepCall:
             is_shadowed=self._transaction.graph_tools.is_shadowed(self._tool),
             defined_as=self._tool.site.qualified_name,
         )
-        record.bind_tool(traits, self._site)
+        record.bind_tool(traits)
         # The result of an inner call reaches its model within the result of the outer one.
         record.add_id((self._outer or self._invocation).call_id)
-        record.apply_rollback_option(may_be_refused=excused)
-        record.describe(describe_call(self._tool.name, args), digests_of_ids([self._tool], args))
-        if self._by_model and not self._is_repeat and allows_corrections(self._tool, declared):
-            record.correct(correctable_by(record, self._site, self._transaction.call_log.records))
+        record.apply_rollback_option(may_be_refused=excused or bool(self._tool.optional))
+        record.describe(describe_call(self._tool.name, args))
 
     @contextmanager
     def entered(self) -> Generator[None]:
@@ -409,9 +404,6 @@ class StepCall:
         record = self._record
         # An earlier saga of the thread may have made this very call, and failed to undo it.
         if refusal := transaction.residual_effects.why_not(self._tool.name, args):
-            if transaction.options.is_strict:
-                # An abort is final. A mere refusal would stop counting if a later call replaced this one.
-                transaction.call_log.requested_outcome.abort(refusal)
             raise PolicyRefused(REPEAT, refusal)
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
@@ -424,7 +416,7 @@ class StepCall:
         if record.is_pivot:
             self._check_pivot()
         if not self._is_read:
-            check_not_duplicate(transaction.call_log, record, self._site, is_strict=transaction.options.is_strict)
+            check_not_duplicate(transaction.call_log, record, is_strict=transaction.options.is_strict)
 
     async def _request(self, args: JsonObject, caller: WaitingCaller, *, stalled: timedelta) -> CallRequest:
         """Build the call's next request, with a person's last answer to its approval, if there is one."""
@@ -450,7 +442,7 @@ class StepCall:
 
         # A served run is itself on a worker, so nothing ties a worker's tool to this process.
         runs_on_any_worker = bool(transaction.served) and await self._is_workers_tool()
-        # The thread has an effect of this tool that was not undone. A person decides whether the call repeats it.
+        # A fork has left an effect of this tool in place. A person decides whether the call repeats it.
         may_repeat_residual = transaction.residual_effects.may_be_repeated_by(self._tool)
         # Say one task makes all calls of a model's message, and two need an approval. The task runs again for each
         # answer, and sends both calls again. The saga must not give a second try to one that was approved and refused.
@@ -618,24 +610,25 @@ class StepCall:
         return GraphInterrupt(interrupts)
 
     def _warning(self) -> str:
-        """Return a warning of what the refusal will undo, so that the model does not announce those calls as done."""
+        """Tell the model what a correction may change, and what is undone without one."""
         record = self._record
         effects = [effect.description for effect in self._transaction.call_log.effects()]
+        had_invalid_arguments = not record.fingerprint or record.has_invalid_id
+        alternatives = None if had_invalid_arguments else record.traits.alternatives
         refusal_is_harmless = record.may_be_refused or self._is_read
-        if not effects or refusal_is_harmless:
+        if refusal_is_harmless or (not effects and alternatives is None):
             return ""
 
-        had_invalid_arguments = not record.fingerprint or record.has_invalid_id
-        if had_invalid_arguments:
-            arguments = "valid arguments"
-        elif record.traits.alternatives:
-            # The tool declares these arguments as ``alternatives``.
-            arguments = f"the same arguments, apart from {', '.join(sorted(record.traits.alternatives))}"
+        if alternatives is None:
+            arguments = "the same or corrected arguments"
+        elif alternatives:
+            arguments = f"the same arguments, apart from {', '.join(sorted(alternatives))},"
         else:
             arguments = "the same arguments"
+        undone = ", ".join(effects) or "any call that you make next"
         return (
             f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer, everything in this "
-            f"transaction will be undone: {', '.join(effects)}. In that case, don't tell the user that it is done."
+            f"transaction will be undone: {undone}. In that case, don't tell the user that it is done."
         )
 
 

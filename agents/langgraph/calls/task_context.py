@@ -1,16 +1,15 @@
 """The task within which a call is made, as the code around the call knows it."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import AIMessage
 from langgraph.types import Interrupt
 
 from countermand.agents.langgraph.calls.parallel_calls import ParallelCallSlot
 from countermand.agents.langgraph.task_positions import TaskPosition
-from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.tools.adapters.composite import CompositeTool
 from countermand.tools.adapters.saga_tool import ToolInvocation
@@ -36,6 +35,7 @@ class TaskContext:
         only_call: The tool's name, if the task exists only to make one call, as the tool tasks of an agent do.
         messages: The messages of its graph's state.
         outer: The execution within which it runs, if any.
+        refusals_in_prompt: Returns the identities of the refusals that its graph's model has read last.
         has_failed: Whether it has failed or timed out, or a runnable around it has.
         pause: None, unless a call within it waits for a yes or no. The task must then end with these interrupts, even
             if its code swallows the call's own. The tuple is empty if a parallel task raises the approval request.
@@ -51,6 +51,7 @@ class TaskContext:
     only_call: str | None = None
     messages: Sequence[object] = ()
     outer: "TaskContext | None" = None
+    refusals_in_prompt: Callable[[], Collection[str]] = tuple
     has_failed: bool = False
     pause: tuple[Interrupt, ...] | None = None
     finished: set[str] = field(default_factory=set[str])
@@ -80,15 +81,6 @@ class TaskContext:
         if not isinstance(last, AIMessage):
             return 0
         return sum(call["name"] == tool for call in last.tool_calls)
-
-    def job(self) -> str:
-        """The digest of the instructions that the task's graph was given; empty if it has no human messages.
-
-        Two subagents with the same digest do the same job, so one may be the other's retry
-        (``suspected_duplicates.py``).
-        """
-        said = [message.text for message in self.messages if isinstance(message, HumanMessage)]
-        return fast_digest(said)[-8:] if said else ""
 
     def show_messages(self, transaction: Transaction) -> None:
         """Let the transaction's policy know what the task has read (see ``transaction/read_tracker.py``)."""

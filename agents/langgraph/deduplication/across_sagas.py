@@ -286,8 +286,7 @@ class ResidualEffects:
     """The residual effects of a thread's earlier sagas, which a model that tries again would duplicate.
 
     Attributes:
-        tools: The names of their tools. A model may word the same call differently, so any call of these tools needs
-            an approval.
+        tools: The tools whose effects a fork has failed to undo or to recognize. Their calls need an approval.
         calls: The calls whose residuals are not resolved. The very same call is refused.
         has_unknown_tool: This release lacks one of those tools. Any tool may be its successor, or its predecessor.
     """
@@ -313,12 +312,13 @@ class ResidualEffects:
                 tools = await tools_for(client, saga_id)
                 left = {each.key for each in saga.residuals if not _can_be_repeated(each, tools.find(each.tool))}
                 self.calls += [step for step in saga.steps if step.call.step_key in left]
-        self.tools.update(name_index.current_name(step.tool) for step in self.calls)
 
     def why_not(self, tool: str, args: JsonObject) -> str:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
         for step in self.calls:
             if _is_call(step, tool, args):
-                saga_id = step.call.saga_id
-                return f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"
+                return (
+                    "the same request was made earlier, and may still be in effect. Don't make it again, not even in "
+                    f"other words. Tell the user that it is being checked, under the reference {step.call.saga_id}"
+                )
         return ""

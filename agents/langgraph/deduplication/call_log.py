@@ -27,7 +27,7 @@ name.
 """
 
 import threading
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import NamedTuple, Self, cast
@@ -61,6 +61,7 @@ from countermand.agents.langgraph.task_positions import (
     is_handled,
     is_replaced,
     is_within,
+    may_run_again,
 )
 from countermand.saga.audit.entries import digest
 from countermand.saga.client.state_sync import ClientStateSync
@@ -180,7 +181,8 @@ class CallLog:
         """Whether the log has nothing that a resumed run would need."""
         # Even without any call, these keep a resumed task from skipping a child, or from getting another's result.
         knows_of_children = self.unfinished.waits_in_subgraph or self.misnumbered or self.requests
-        return not (self.records or self.unfinished.stops or knows_of_children)
+        has_calls = any(not record.is_from_earlier_turn for record in self.records)
+        return not (has_calls or self.unfinished.stops or knows_of_children)
 
     @property
     def has_unsent_drops(self) -> bool:
@@ -261,6 +263,30 @@ class CallLog:
             if record.identity not in known and is_own_effect:
                 offered = {"committed_in": saga_id, "released": True, "held_by": (), "rewound_depth": 0}
                 self.records.append(record.model_copy(update=offered))
+
+    def dump_for_next_turn(self, paused: Collection[TaskPosition], saga_id: str) -> JsonObject:
+        """Serialize the calls that some paused tasks may repeat after their saga has committed."""
+        numbering = self._runs.model_dump(mode="json", include={"shifts", "misnumbered", "requests"})
+        state: JsonObject = {_RUNS: numbering}
+        for record in self.records:
+            if record.done and not record.released and any(may_run_again(record.position, task) for task in paused):
+                committed: JsonObject = {"committed_in": record.committed_in or saga_id, "is_from_earlier_turn": True}
+                state[record.identity] = record.model_dump(mode="json", exclude_defaults=True) | committed
+        return state
+
+    def load_earlier_turns(self, dumped: JsonObject) -> None:
+        """Add what ``dump_for_next_turn`` has returned. What the log has from its own saga is newer."""
+        state = dict(dumped)
+        numbering = _GraphRunsState.model_validate(state.pop(_RUNS, {}))
+        self._runs.shifts = numbering.shifts | self._runs.shifts
+        self._runs.misnumbered = numbering.misnumbered | self._runs.misnumbered
+        self._runs.requests = numbering.requests | self._runs.requests
+
+        known = {record.identity for record in self.records}
+        for record in map(CallRecord.model_validate, state.values()):
+            if record.identity not in known:
+                record.restore(tool=name_index.current_name(record.tool), closed_saga=record.committed_in)
+                self.records.append(record)
 
     @classmethod
     def of(cls, progress: ResumeState) -> Self:
@@ -411,12 +437,6 @@ class CallLog:
             record.drop_result()
             self._unsent_drops.add(record.identity)
 
-    def result_not_passed_on(self, record: CallRecord, agent: TaskPosition) -> None:
-        """Record that the agent at a position has handed off without a call's result. A repeat gets that result."""
-        with self._lock:
-            record.hide_from(agent[:-1], agent[-1].graph)
-            self._unsent_drops.add(record.identity)
-
     def set_failed(self, parent: TaskPosition, graph: str, *, failed: bool) -> None:
         """Mark a graph as failed, or clear that mark. The calls of a failed graph count as released."""
         with self._lock:
@@ -546,6 +566,8 @@ class CallLog:
         is_retry_by_middleware = site.only_call and record.position == site.position
         if is_retry_by_middleware:
             return True
+        if record.is_from_earlier_turn and record.position[:1] != site.position[:1]:
+            return False
         if self._belongs_to_parallel_task(record, site.position):
             return False
         # An injected argument may name another passenger, or merely be a newer token. In the second case, a new call
@@ -553,9 +575,7 @@ class CallLog:
         awaits_approval = record.approval.request is not None and not record.done
         if record.has_other_injected(site) and not (record.committed_in or awaits_approval):
             return False
-        # With other instructions, the model may mean a second effect. ``suspected_duplicates.py`` refuses that call.
-        is_unaware_repeat = record.is_hidden_from(site) and site.job == record.job
-        return is_unaware_repeat or self.counts_as_released(record)
+        return self.counts_as_released(record)
 
     def _belongs_to_parallel_task(self, record: CallRecord, position: TaskPosition) -> bool:
         """Whether another branch may still come back for a call: two branches that each book a seat want two seats."""
@@ -648,19 +668,23 @@ class CallLog:
         # The call may be the second try of one refused call, and replace the others (see ``refused_calls.py``).
         refused = [other for other in self.records if other.is_refused and other.tool == tool]
         refused = [other for other in refused if not other.has_other_injected(site)]
-        is_in_message = site.by_model and not site.is_inner
-        refused_before = [other for other in refused if follows(record, other, by_model=is_in_message)]
+        refused_before = [other for other in refused if follows(record, other, site)]
         invalid = ""
         if first_try := first_try_among(refused_before, fingerprint):
             first_try.supersede()
             invalid = first_try.preceding.invalid if first_try.fingerprint else first_try.identity
-        reacts_to = tuple(other.identity for other in refused_before if other is not first_try)
+        reacts_to = [other for other in refused_before if other is not first_try]
 
         # Code that runs again should first repeat its lost effects. ``suspected_duplicates.py`` may refuse a call that
         # skips them. The lost effects of a parallel task don't count, since that task may still repeat them.
         skipped = [effect for effect in self.lost_effects() if not are_parallel(position, effect.position)]
         record.link_to(
-            PrecedingCalls(refused=reacts_to, invalid=invalid, skipped=tuple(effect.identity for effect in skipped))
+            PrecedingCalls(
+                refused=tuple(other.identity for other in reacts_to),
+                read_by_model=tuple(other.identity for other in reacts_to if other.was_read_before(site)),
+                invalid=invalid,
+                skipped=tuple(effect.identity for effect in skipped),
+            )
         )
         self.records.append(record)
         return record
@@ -689,7 +713,8 @@ class CallLog:
     def has_succeeded(self, tool: str, args: JsonObject) -> bool:
         """Whether a call of a tool with these arguments has a result, or may have its effect at any time."""
         fingerprint = fingerprint_of(args)
-        return any(record.done and record.tool == tool and record.fingerprint == fingerprint for record in self.records)
+        done = [record for record in self.records if record.done and not record.is_from_earlier_turn]
+        return any(record.tool == tool and record.fingerprint == fingerprint for record in done)
 
     def effects(self) -> list[CallRecord]:
         """The calls with an effect for which this run is responsible: a rollback would undo them, or report them.
@@ -698,7 +723,7 @@ class CallLog:
         """
         done = [record for record in self.records if record.done and not record.superseded]
         if self.continues_kept:
-            return done
+            return [record for record in done if not record.is_from_earlier_turn]
         return [record for record in done if not record.committed_in or record.committed_in == self.finishes]
 
     def effects_within(self, parent: TaskPosition, graph: str) -> list[CallRecord]:
@@ -714,6 +739,10 @@ class CallLog:
         """The refusals that keep a strict saga from committing: neither excused, nor replaced by another call."""
         with self._lock:
             return [record for record in unresolved_refusals(self.records) if not record.may_be_refused]
+
+    def refusals_in(self, prompt: Sequence[object]) -> set[str]:
+        """The identities of the refused calls whose answers are in a prompt."""
+        return {record.identity for record in self.records if record.is_refused and record.is_answered_in(prompt)}
 
     def refusals(self) -> list[str]:
         """The messages of all calls that were refused and not tried again. An interrupted call has no message."""
@@ -740,8 +769,7 @@ class CallLog:
             refused = [record.identity for record in self.records if record.is_refused and record.refusal]
             lost = [record.identity for record in self.lost_effects()]
             unfinished = (self.unfinished.stops, self.unfinished.waiting, self.unfinished.rejected_handoffs)
-            not_passed_on = [record.missing_in for record in self.records if record.missing_in]
-            return self.requested_outcome.model_copy(), refused, lost, not_passed_on, unfinished
+            return self.requested_outcome.model_copy(), refused, lost, unfinished
 
     def calls_within(self, parent: TaskPosition, graph: str) -> list[CallRecord]:
         """The calls of the graph with this name that the task at ``parent`` runs."""

@@ -19,7 +19,7 @@ use those again without making the call. ``call_log.py`` has an example.
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -32,10 +32,9 @@ from countermand.agents.langgraph.approvals import AnsweredApproval, ApprovalReq
 from countermand.agents.langgraph.task_positions import (
     HANDLER,
     TaskPosition,
-    are_parallel,
     first_difference,
     is_from_step,
-    is_within,
+    node_of,
     without_numbers,
 )
 from countermand.saga.audit.entries import digest
@@ -60,18 +59,18 @@ class CallSite:
         by_model: Whether a model has asked for it. The calls of one message are parallel, so none is another's retry.
         is_inner: Whether the model has asked through a composite tool, which makes one call after the other.
         only_call: Whether the task exists only for this call. An equal call from that task is a middleware's retry.
-        job: If a subagent's model has asked for the call, the digest of that subagent's instructions.
         injected: The digests of the arguments that the calling code has injected.
-        messages: The messages of its graph's state.
+        messages: The messages of its graph's state, if a model has asked for the call.
+        refusals_in_prompt: The identities of the refused calls whose answers were in its graph's last prompt.
     """
 
     position: TaskPosition
     by_model: bool = False
     is_inner: bool = False
     only_call: bool = False
-    job: str = ""
     injected: dict[str, str] = field(default_factory=dict[str, str])
     messages: Sequence[object] = ()
+    refusals_in_prompt: Collection[str] = ()
 
 
 class ToolTraits(FrozenModel):
@@ -79,7 +78,7 @@ class ToolTraits(FrozenModel):
 
     Attributes:
         parameters: A digest of the type and the default of each parameter.
-        alternatives: The arguments in which a call may differ from a refused call that it replaces.
+        alternatives: The arguments in which a call may differ from a refused call that it replaces; None for all.
         uses_outbox: The call waits in the outbox for the commit.
         takes_locks: The call takes a lock, or may.
         is_shared: Every process of the call's release has the tool. A process that lacks it can't continue the run.
@@ -88,7 +87,7 @@ class ToolTraits(FrozenModel):
     """
 
     parameters: dict[str, str] = Field(default_factory=dict[str, str])
-    alternatives: frozenset[str] = frozenset()
+    alternatives: frozenset[str] | None = None
     uses_outbox: bool = False
     takes_locks: bool = False
     is_shared: bool = False
@@ -101,13 +100,11 @@ class ArgumentDigests(FrozenModel):
 
     Attributes:
         values: A digest of each argument.
-        ids: A digest of each id in the arguments.
         state: A digest of each field of the graph's state, and each injected argument, that the tool received.
         edited_from: The fingerprint of the model's own arguments, if a reviewer edited them.
     """
 
     values: dict[str, str] = Field(default_factory=dict[str, str])
-    ids: frozenset[str] = frozenset()
     state: dict[str, str] = Field(default_factory=dict[str, str])
     edited_from: str = ""
 
@@ -117,13 +114,13 @@ class PrecedingCalls(FrozenModel):
 
     Attributes:
         refused: The tool's refused calls to which this call can be a reaction.
-        corrected: Those that it replaces as a correction, if it names the same ids (see ``refused_calls.py``).
+        read_by_model: Those whose refusals its model has read.
         invalid: The call with invalid arguments that this call retries, if any.
         skipped: The effects whose results the graph had lost, and not yet asked for again.
     """
 
     refused: tuple[str, ...] = ()
-    corrected: tuple[str, ...] = ()
+    read_by_model: tuple[str, ...] = ()
     invalid: str = ""
     skipped: tuple[str, ...] = ()
 
@@ -142,10 +139,9 @@ class CallRecord(BaseModel):
         identity: The call's name in the saga, which all its repeats share.
         fingerprint: The digest of the arguments; empty if they were invalid.
         description: The call with its arguments, for a model or a person.
-        job: See ``CallSite.job``.
         call_ids: The ids that models gave to the call and its repeats. They only connect it with their messages.
         is_pivot: The call is irreversible, and not queued.
-        may_be_refused: A refusal rolls nothing back, by the ``rollback`` option of the code that made the call.
+        may_be_refused: A refusal rolls nothing back, by the tool's ``optional`` or its caller's ``rollback`` option.
         made: When the call was last made, by the clock that dates the run's checkpoints.
         running: A caller in this process waits for the call.
         interrupts: How many resume values the tool's own ``interrupt()`` calls consumed.
@@ -154,13 +150,12 @@ class CallRecord(BaseModel):
         superseded: The call does not count at the run's end: it is a read or a composite call, ``once_per`` found it
             done before, or it was refused and then tried again.
         committed_in: The earlier saga that has the call's result, if the run is replayed or continued.
+        is_from_earlier_turn: The call precedes a pause that has committed, and the paused task may repeat it.
         position: The task that made or claimed the call last.
         held_by: The tasks within a ``@task`` or a subgraph that made the call, and whose stored results may be reused.
         rewound_depth: The depth of a graph around the call that went back to an earlier superstep. See ``branch``.
         released: The graph no longer has the call's result, and has to make the call again.
         dropped: The call is released although nothing failed, as by a handoff in the same message.
-        missing_in: The graphs of agents whose state lacks the result of this model's call, because of a handoff. A
-            retry adds its own graph, and a resumed task may go back to the earlier one.
     """
 
     # What was requested.
@@ -171,7 +166,6 @@ class CallRecord(BaseModel):
     traits: ToolTraits = Field(default_factory=ToolTraits)
     digests: ArgumentDigests = Field(default_factory=ArgumentDigests)
     preceding: PrecedingCalls = Field(default_factory=PrecedingCalls)
-    job: str = ""
     call_ids: tuple[str, ...] = ()
     is_pivot: bool = False
     may_be_refused: bool = False
@@ -186,6 +180,7 @@ class CallRecord(BaseModel):
     has_invalid_id: bool = False
     superseded: bool = False
     committed_in: str = ""
+    is_from_earlier_turn: bool = False
 
     # Which tasks have the result.
     position: TaskPosition
@@ -193,7 +188,6 @@ class CallRecord(BaseModel):
     rewound_depth: int | None = None
     released: bool = False
     dropped: bool = False
-    missing_in: tuple[tuple[TaskPosition, str], ...] = ()
 
     @property
     def done(self) -> bool:
@@ -209,6 +203,13 @@ class CallRecord(BaseModel):
     def is_refused(self) -> bool:
         """Whether the call has ended without an effect, and was not tried again. An interrupted call counts too."""
         return not (self.done or self.running or self.superseded or self.released)
+
+    @property
+    def depends_on_release(self) -> bool:
+        """Whether a release has to keep the call's tool as it is, to undo the call or to recognize its repeat."""
+        # Unless ``is_shared``, a tool is declared only while its node runs.
+        is_settled = self.superseded or (self.is_from_earlier_turn and bool(self.held_by))
+        return self.traits.is_shared and not is_settled
 
     @property
     def branch(self) -> TaskPosition:
@@ -231,19 +232,13 @@ class CallRecord(BaseModel):
         """
         return site.is_inner and bool(self.refusal) and not self.done
 
-    def is_hidden_from(self, site: CallSite) -> bool:
-        """Whether a handoff has kept the result from the model that makes a later call, in the same graph of agents."""
-        if not site.by_model or self.has_other_injected(site):
-            return False
-        # An agent's tasks are two levels below ``parent``. Deeper ones belong to subagents, which have their own jobs.
-        is_same_team = any(
-            is_within(site.position, parent, graph) and len(site.position) <= len(parent) + 2
-            for parent, graph in self.missing_in
-        )
-        if not is_same_team or site.position == self.position or are_parallel(site.position, self.position):
-            return False
-        results = [message for message in site.messages if isinstance(message, ToolMessage)]
-        return not any(result.tool_call_id in self.call_ids for result in results)
+    def is_answered_in(self, messages: Sequence[object]) -> bool:
+        """Whether some messages have this call's result or refusal."""
+        return any(isinstance(message, ToolMessage) and message.tool_call_id in self.call_ids for message in messages)
+
+    def was_read_before(self, site: CallSite) -> bool:
+        """Whether the model of a later call has read this refusal. After a pause, only the state shows that."""
+        return self.identity in site.refusals_in_prompt or self.is_answered_in(site.messages)
 
     def differences(self, other: "CallRecord") -> set[str]:
         """The names of the arguments in which two calls differ, including those that only one of them has."""
@@ -284,15 +279,13 @@ class CallRecord(BaseModel):
         self.digests = self.digests.model_copy(update={"values": digests_by_name(args)})
         self.description = description
 
-    def describe(self, description: str, ids: frozenset[str]) -> None:
-        """Record how the call is shown, and the digests of the ids in its arguments."""
+    def describe(self, description: str) -> None:
+        """Record how the call is shown."""
         self.description = description
-        self.digests = self.digests.model_copy(update={"ids": ids})
 
-    def bind_tool(self, traits: ToolTraits, site: CallSite) -> None:
-        """Record that the call reached its tool from this site."""
+    def bind_tool(self, traits: ToolTraits) -> None:
+        """Record that the call reached its tool."""
         self.traits = traits
-        self.job = site.job or self.job
 
     def apply_rollback_option(self, *, may_be_refused: bool) -> None:
         """Record whether the code that makes the call may continue after its refusal."""
@@ -301,10 +294,6 @@ class CallRecord(BaseModel):
     def link_to(self, preceding: PrecedingCalls) -> None:
         """Record the earlier calls to which a new call relates."""
         self.preceding = preceding
-
-    def correct(self, refused: tuple[str, ...]) -> None:
-        """Record the identities of the refused calls that this call may correct."""
-        self.preceding = self.preceding.model_copy(update={"corrected": refused})
 
     def record_edit(self, original_fingerprint: str) -> None:
         """Record that a reviewer replaced the model's arguments."""
@@ -341,11 +330,6 @@ class CallRecord(BaseModel):
         """Release a call whose result nothing in the run has read, although nothing failed."""
         self.dropped = True
         self.abandon()
-
-    def hide_from(self, parent: TaskPosition, graph: str) -> None:
-        """Record that a handoff kept the call's result out of a graph's state."""
-        if (parent, graph) not in self.missing_in:
-            self.missing_in = (*self.missing_in, (parent, graph))
 
     def shift(self, moved: Callable[[TaskPosition], TaskPosition]) -> None:
         """Follow the call's tasks to their new positions."""
@@ -457,14 +441,19 @@ def digests_by_name(args: JsonObject) -> dict[str, str]:
     return {name: fingerprint_of({name: value})[-8:] for name, value in args.items()}
 
 
-def follows(later: CallRecord, earlier: CallRecord, *, by_model: bool) -> bool:
+def follows(later: CallRecord, earlier: CallRecord, site: CallSite) -> bool:
     """Whether ``later`` ran after ``earlier``, and not in parallel, so that it can be a reaction to that outcome."""
+    if earlier.identity in site.refusals_in_prompt and node_of(later.position) == node_of(earlier.position):
+        # One node runs the agent's whole loop, and has asked its model between the two calls.
+        return True
+
     apart = first_difference(later.position, earlier.position)
     if apart is None:
         # One task has made both. Its own code makes one call after the other, but the calls of a model's message are
         # parallel. In a block, which has no position, they may be those of several messages.
         is_in_graph = bool(later.position)
-        return not (by_model and is_in_graph)
+        is_in_message = site.by_model and not site.is_inner
+        return not (is_in_message and is_in_graph)
 
     own, theirs = apart
     if own.graph != theirs.graph:
@@ -480,15 +469,14 @@ def claim_order(record: CallRecord, site: CallSite) -> tuple[bool, ...]:
     """The sort key of the equal calls that a task could claim. The task takes the lowest.
 
     A call with other injected arguments comes last. Before it comes a refused call, since claiming that would make a
-    new effect while another one is lost. Of the rest, the task prefers a call that a handoff has hidden from it, then
-    its own call, and then the call that it made under other child numbers in an earlier attempt.
+    new effect while another one is lost. Of the rest, the task prefers its own call, and then the call that it made
+    under other child numbers in an earlier attempt.
     """
     position = site.position
     was_refused = bool(record.refusal) and not record.done and not record.replays_refusal(site)
-    is_not_hidden = not record.is_hidden_from(site)
     is_at_other_position = record.position != position
     is_of_other_task = without_numbers(record.position) != without_numbers(position)
-    return record.has_other_injected(site), was_refused, is_not_hidden, is_at_other_position, is_of_other_task
+    return record.has_other_injected(site), was_refused, is_at_other_position, is_of_other_task
 
 
 def first_try_among(refused: list[CallRecord], fingerprint: str) -> CallRecord | None:

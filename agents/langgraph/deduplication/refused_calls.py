@@ -1,38 +1,23 @@
 """Decides which successful call replaces a refused one, so that the run can commit without the refused call.
 
-A second call of a tool may make up for the first, or may be another request. So it replaces the first only for one of
-these reasons::
+A refusal is resolved by a later success of the same tool, made after the model has read that refusal::
 
-    refused                successful             reason
-    book(at="7pm")         book(at="19:00")       a correction: the run's first write, after its model read the refusal
-    book("Ritz")           book("Plaza")          the tool declares ``alternatives=["hotel"]``
-    refund("pi_l")         refund("pi_1")         the policy has refused a mistyped id
-    invite("old@…")        invite("new@…")        a reviewer has edited the same call into the successful one
+    model: book("Ritz"), book("Opera")    both are refused
+    model: book("Plaza")                  refused
+    model: book("Savoy")                  replaces the Plaza and one of the first two; the other needs its own success
 
-Only the first is a guess. It is allowed because no earlier step can depend on the refused call, and the report lists
-every replacement. ``CallLog`` settles two simpler cases: a second try with the same arguments, and one after invalid
-arguments, which the report lists too.
+A tool's ``alternatives`` narrow this to the calls that differ only in those arguments. They apply to plain code too.
+
+Whatever is declared, a call may be tried again with the same arguments, or with valid ones in place of invalid ones.
+And a reviewer's edit replaces its original.
 """
 
-import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from langchain_core.messages import ToolMessage
-
-from countermand.agents.langgraph.deduplication.call_record import CallRecord, CallSite, fingerprint_of
+from countermand.agents.langgraph.deduplication.call_record import CallRecord
 from countermand.saga.model.exception_formatting import as_one_line, without_detail
-from countermand.saga.model.lock_names import arguments_in
 from countermand.saga.model.reports import ReplacedCall
-from countermand.saga.model.serialization import kind_of
-from countermand.saga.model.tool_spec import ToolSpec
-from countermand.saga.model.types import EffectKind, JsonObject
-from countermand.saga.policy.ownership import ids_in
-from countermand.tools.declaration import ToolDeclaration
-from countermand.tools.restorable.objects import NO_SUCH_OBJECT
-
-_PARTS_OF_ID = re.compile(r"^-|\d+|[^\W\d_]+")
-"""An id's sign, numbers and words. They stay apart, so that 1/12 differs from 11/2."""
 
 
 class _RefusalMatch(NamedTuple):
@@ -101,54 +86,14 @@ def _can_replace(success: CallRecord, refusal: CallRecord, already_replaced: Seq
     if not all(earlier.identity in refusal.preceding.refused for earlier in already_replaced):
         return False
 
-    # A name under which ``read`` has found nothing is no valid id, but more likely a typo.
-    names_other_object = not refusal.digests.ids <= success.digests.ids and NO_SUCH_OBJECT not in refusal.refusal
-    is_correction = refusal.identity in success.preceding.corrected and not names_other_object
-    is_alternative = refusal.differences(success) <= success.traits.alternatives
-    return is_correction or is_alternative or refusal.has_invalid_id
+    return refusal.has_invalid_id or _is_correction(success, refusal)
+
+
+def _is_correction(success: CallRecord, refusal: CallRecord) -> bool:
+    if success.traits.alternatives is None:
+        return refusal.identity in success.preceding.read_by_model
+    return refusal.differences(success) <= success.traits.alternatives
 
 
 def _most_similar(candidates: Sequence[CallRecord], call: CallRecord) -> CallRecord | None:
     return min(candidates, key=lambda candidate: len(call.differences(candidate)), default=None)
-
-
-# Corrections.
-
-
-def allows_corrections(tool: ToolSpec, declared: ToolDeclaration) -> bool:
-    """Whether a wrong guess would be cheap: the tool has an undo and no price. ``alternatives`` replaces the guess."""
-    return declared.options.get("alternatives") is None and tool.effect is EffectKind.COMPENSABLE and tool.price is None
-
-
-def correctable_by(call: CallRecord, site: CallSite, records: Sequence[CallRecord]) -> tuple[str, ...]:
-    """Return the identities of the refusals that a new call's model has read, unless another write has come first."""
-    for other in records:
-        is_write = (other.done or other.running) and not other.superseded
-        if is_write and not _are_in_same_superstep(other, call):
-            return ()
-    answered = {message.tool_call_id for message in site.messages if isinstance(message, ToolMessage)}
-    return tuple(
-        each.identity for each in records if each.identity in call.preceding.refused and answered & set(each.call_ids)
-    )
-
-
-def _are_in_same_superstep(one: CallRecord, other: CallRecord) -> bool:
-    """Whether two calls may be those of one message, which start in any order."""
-    if not one.position or not other.position:
-        return one is other
-    return one.position[:-1] == other.position[:-1] and one.position[-1].shares_superstep(other.position[-1])
-
-
-def digests_of_ids(tools: Sequence[ToolSpec], args: JsonObject) -> frozenset[str]:
-    """Digest the ids in a call's arguments, without case and punctuation: ``#W12`` is the same order as ``w12``."""
-    fields = {"id"}
-    for tool in tools:
-        fields.update(tool.argument_ids)
-        if tool.is_restorable:
-            # The lock of a ``restorable`` tool names its object.
-            fields.update(arguments_in(" ".join(tool.locks)))
-
-    digests: set[str] = set()
-    for field, _, value in ids_in(args, lambda field: field if field in fields else kind_of(field)):
-        digests.add(fingerprint_of({field: _PARTS_OF_ID.findall(value.casefold())})[-8:])
-    return frozenset(digests)

@@ -281,6 +281,11 @@ class UnfinishedWork:
             # A node may fail while one of its children pauses. Once its error handler runs, that child no longer waits.
             self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
 
+    def stop_waiting_for(self, position: TaskPosition) -> None:
+        """Record that the saga can commit without a paused task, whose further work belongs to the next turn."""
+        with self._lock:
+            self._waiting.pop(_without_steps(position), None)
+
     def task_returned(self, position: TaskPosition) -> None:
         """Record that a task has skipped whatever still waits within it.
 

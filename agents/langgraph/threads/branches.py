@@ -27,6 +27,7 @@ from langgraph.checkpoint.base import CheckpointTuple
 from temporalio.client import Client
 
 from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.task_positions import TaskPosition
 from countermand.agents.langgraph.threads.saga_markers import ThreadSagaMarkers
 from countermand.agents.langgraph.threads.thread import (
     MERGED,
@@ -218,7 +219,7 @@ class ForkHandler:
             begins another saga, where it would otherwise raise ``SagaRolledBack``.
         undone: The sagas that the fork has rolled back or revoked.
         notices: The sagas of which something remains, each with a text for the new branch; the oldest first.
-        tools: The tools of the irreversible calls that remain.
+        tools: The tools of the irreversible calls that remain although the fork undoes.
     """
 
     transaction: Transaction
@@ -370,14 +371,22 @@ class ForkHandler:
         """Prepare the message that tells the new branch what remains of a saga."""
         engine = self.transaction.engine
         remaining = await _in_effect(await engine.client(), report.id)
-        self.tools.update(step.tool for step, effect in remaining if effect is EffectKind.IRREVERSIBLE)
+        if self.undoes:
+            self.tools.update(step.tool for step, effect in remaining if effect is EffectKind.IRREVERSIBLE)
         if report.state not in LASTING:
             self.notices.insert(0, (report, await notice_of(engine, report, earlier=True)))
         elif remaining:
             self.notices.insert(0, (report, _still_in_effect(remaining)))
 
 
-@dataclass(frozen=True)
+class TurnEnd(NamedTuple):
+    """A pause that ends a turn: its innermost tasks, and the ids of the calls with which its messages end."""
+
+    paused: Sequence[TaskPosition]
+    last_calls: tuple[str, ...]
+
+
+@dataclass
 class ThreadUpdater:
     """Updates a run's thread when the run's transaction has ended.
 
@@ -386,6 +395,8 @@ class ThreadUpdater:
         markers: The thread's markers, which say whether other runs may have overlapped with this one.
         fork: What the run has left behind when it began.
         run_id: As in ``GraphThread.append``.
+        turn_end: Set if the run has ended at a pause that commits.
+        keeps_pause: Whether that pause can be resumed after the transaction's end.
     """
 
     transaction: Transaction
@@ -394,6 +405,8 @@ class ThreadUpdater:
     markers: ThreadSagaMarkers
     fork: ForkHandler
     run_id: object
+    turn_end: TurnEnd | None = None
+    keeps_pause: bool = False
 
     async def mark(self, caller: WaitingCaller) -> None:
         """Let later runs of the thread know that it has a saga."""
@@ -402,11 +415,36 @@ class ThreadUpdater:
     async def learn(self, finished: TransactionFinished, caller: WaitingCaller) -> None:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
         report = finished.report
-        if report is not None and _needs_notice(report, finished):
-            await self.thread.append_notice(report, finished.notice, caller, run_id=self.run_id)
+        undone = report if report is not None and _needs_notice(report, finished) else None
+        if self.turn_end:
+            self.keeps_pause = await self._end_turn(self.turn_end, caller, is_rolled_back=undone is not None)
+        if undone and self.keeps_pause:
+            await self.thread.show_notice(undone, finished.notice, caller)
+        elif undone:
+            await self.thread.append_notice(undone, finished.notice, caller, run_id=self.run_id)
         # The markers miss a run that ends just after this one compares them (see ``saga_markers.py``).
         if not self.markers.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
+
+    async def _end_turn(self, end: TurnEnd, caller: WaitingCaller, *, is_rolled_back: bool) -> bool:
+        """Let the run that resumes the pause begin another saga, and return whether it can."""
+        call_log = self.transaction.call_log
+        saga_id = self.transaction.saga_client.id
+        origin = await self.thread.origin(caller)
+        if origin is None or origin.saga_ref.saga != saga_id:
+            # Another run has written to the thread since.
+            return False
+
+        paused_nodes = {position[:1] for position in end.paused}
+        if is_rolled_back and any(effect.position[:1] in paused_nodes for effect in call_log.effects()):
+            # That node would continue with the results of undone calls, and no notice reaches its own state. So the
+            # thread needs new input, whose first interrupt must not get this turn's message again.
+            await self.thread.clear_resume_value(caller)
+            return False
+
+        saga_ref = origin.saga_ref.model_copy(update={"has_ended_turn": True, "settled_calls": end.last_calls})
+        await self.thread.revise_saga_ref(origin, saga_ref, call_log.dump_for_next_turn(end.paused, saga_id), caller)
+        return True
 
     async def _has_lost_thread(self, report: SagaReport | None, caller: WaitingCaller) -> bool:
         """Whether the saga has committed, and another run has written the thread's newest checkpoint."""

@@ -47,9 +47,7 @@ async def check_release(
 
 def check_tools(call_log: CallLog, tools: GraphTools) -> None:
     """Raise ``IncompatibleRelease`` if this code lacks a tool of an open saga, or has changed its parameters."""
-    # Unless ``is_shared``, a tool is declared only while its node runs, so no process has it at this point. A
-    # ``superseded`` call, such as a read, needs no undo.
-    counted = [call for call in call_log.records if call.traits.is_shared and not call.superseded]
+    counted = [call for call in call_log.records if call.depends_on_release]
     begun = [call for call in counted if call.done or call.approval.request is not None]
     called = [call.tool for call in begun]
     for name in (*called, *call_log.unfinished.asked_tools):
@@ -70,7 +68,7 @@ def check_tools(call_log: CallLog, tools: GraphTools) -> None:
 def ask_for_changed_tools(residuals: ResidualEffects, call_log: CallLog, tools: GraphTools) -> None:
     """Require an approval for the calls that may repeat an earlier saga's effect in a form that no longer matches."""
     for call in call_log.records:
-        is_earlier_effect = call.committed_in and call.traits.is_shared and not call.superseded
+        is_earlier_effect = call.committed_in and call.depends_on_release
         if is_earlier_effect and (not tools.is_known(call.tool) or _changed_parameters(call, tools)):
             residuals.tools.add(call.tool)
     residuals.has_unknown_tool = not all(map(tools.is_known, residuals.tools))

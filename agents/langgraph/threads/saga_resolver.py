@@ -9,11 +9,14 @@ on the new run's input::
     invoke({"messages": ["Also a car"]})    the saga is ended, the thread learns of any rollback, and another begins
     invoke(..., older_checkpoint)           as above, once the other branches are dealt with (branches.py)
 
+An answer to a pause that has ended a turn is a new message too, although it resumes the paused task.
+
 The run then writes its own saga ref into its checkpoints, for the next run. It also inherits what the thread's earlier
 runs spent, and their taint.
 """
 
 import uuid
+from collections.abc import Sequence
 from dataclasses import replace
 
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -75,6 +78,7 @@ class SagaResolver:
         config: The config to run the graph with, which has the saga ref once the run has joined.
         claim: Keeps other runs from answering the interrupts that this run answers.
         since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with this run.
+        updater: Tells the thread how the transaction has ended; None until the run has joined.
     """
 
     def __init__(
@@ -90,6 +94,7 @@ class SagaResolver:
         self.input = start.input
         self.config = start.config
         self.since = ""
+        self.updater: ThreadUpdater | None = None
         self._transaction = tracker.countermand_scope.transaction
         self.claim = ResumeClaim(self._transaction, thread, start.input)
         self._tracker = tracker
@@ -164,7 +169,7 @@ class SagaResolver:
                 # The checkpoint's saga was undone for this fork, so the run treats it as one that never had a step.
                 origin = origin.with_saga_ref(saga=f"{RUN}{uuid.uuid4().hex}")
             before = await self._follow(origin, caller)
-        await self._notify_branch(fork, caller)
+        await self._notify(fork.notices, caller)
         await fork.pass_on()
         await self._load_taint(caller)
         await self._report_end_to_thread(origin, fork, caller)
@@ -173,11 +178,21 @@ class SagaResolver:
         saga_ref = self._next_saga_ref(before, fork)
         self.attach_saga_ref(saga_ref)
         transaction.check_open()
+        if origin and self._has_own_saga_at(origin):
+            await self.thread.revise_saga_ref(origin, saga_ref, {}, caller)
         await self._guard_remaining_effects(saga_ref)
         if transaction.key is not None and transaction.earlier != SessionPolicyState():
             # The key has started the saga before the thread was read, so its policy lacks the thread's past. A
             # ``PauseRequest`` without a deadline only delivers that, and pauses nothing.
             await transaction.saga_client.pause(PauseRequest(seen=transaction.earlier))
+
+    def _has_own_saga_at(self, origin: StartingCheckpoint) -> bool:
+        """Whether the run continues a pause with another saga, which may begin before any checkpoint names it."""
+        if self._tracker.completion.begins_turn:
+            return True
+        # The last run has died between its commit and the end of its turn, or the last turn has failed.
+        has_other_saga = origin.saga_ref.saga != self._transaction.saga_client.id
+        return has_other_saga and self._is_resuming and bool(origin.listed) and not origin.is_named
 
     def attach_saga_ref(self, saga_ref: CheckpointSagaRef) -> None:
         """Change the config so that LangGraph copies a saga ref into each checkpoint of the run."""
@@ -233,16 +248,16 @@ class SagaResolver:
         self.since = origin.saga_ref.since if origin and origin.is_unfinished else newest
         return fork
 
-    async def _notify_branch(self, fork: ForkHandler, caller: WaitingCaller) -> None:
-        """Give the new branch the notices of what the other branches have left in effect."""
-        if not fork.notices:
+    async def _notify(self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller) -> None:
+        """Give the run the notices of earlier sagas, such as those that other branches have left in effect."""
+        if not notices:
             return
         if not self._is_resuming:
-            for report, notice in fork.notices:
+            for report, notice in notices:
                 await self.thread.append_notice(report, notice, caller, run_id=None)
             return
         # Appending to the thread would drop the tasks that the run is about to resume, so the input has the notices.
-        update = await self.thread.with_notices(fork.notices, caller)
+        update = await self.thread.with_notices(notices, caller, begins_turn=self._tracker.completion.begins_turn)
         if update:
             command = self.input if isinstance(self.input, Command) else Command()
             self.input = with_first_write(command, self.thread.graph, "messages", update)
@@ -326,12 +341,15 @@ class SagaResolver:
                 check_tools(CallLog.of(progress), transaction.graph_tools)
 
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
+        for_input: list[tuple[SagaReport, str]] = []
         for report in news:
             notice = await notice_of(transaction.engine, report, earlier=report.id != saga_ref.saga)
-            is_new = await self.thread.append_notice(report, notice, caller, run_id=origin.run_id)
-            if is_new:
+            if self._is_resuming:
+                for_input.append((report, notice))
+            elif await self.thread.append_notice(report, notice, caller, run_id=origin.run_id):
                 logger.warning("saga %s: %s", report.id, notice)
                 caller.send(report_event(report))
+        await self._notify(for_input, caller)
         return saga_ref
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
@@ -387,13 +405,18 @@ class SagaResolver:
         # A run has one text approval at a time. If a block resumes its own run, the run may now request the next.
         transaction.text_approvals.pop(saga_ref.run, None)
 
-        if saga_ref.saga != transaction.saga_client.id:
+        if saga_ref.has_ended_turn:
+            self._tracker.completion.begins_turn = True
+            saga_ref = await self._end_last_saga(origin, caller)
+        elif saga_ref.saga != transaction.saga_client.id:
             if self._may_meet_saga:
                 saga_ref = await resume(transaction, origin)
             else:
                 # That saga has not begun. With its id, runs that resume the checkpoint at the same time share it.
                 transaction.switch_to(transaction.saga(saga_ref.saga))
                 transaction.inherit(saga_ref.earlier)
+        transaction.call_log.load_earlier_turns(origin.earlier_calls)
+        self._tracker.completion.settled_calls = saga_ref.settled_calls
         await self._taint_store.load_ids(caller)
         return saga_ref
 
@@ -461,11 +484,11 @@ class SagaResolver:
 
         # By then the run has written checkpoints of its own, and a notice belongs after the newest.
         head = replace(thread, checkpoint_id=None)
-        updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
-        transaction.threads[id(thread.graph.checkpointer), thread.id] = updater
+        self.updater = ThreadUpdater(transaction, head, self.since, self.markers, fork, self._run_id)
+        transaction.threads[id(thread.graph.checkpointer), thread.id] = self.updater
         # Otherwise the transaction marks its threads when it starts its saga.
         if transaction.saga_client.started:
-            await updater.mark(caller)
+            await self.updater.mark(caller)
 
     def _next_saga_ref(self, before: CheckpointSagaRef, fork: ForkHandler) -> CheckpointSagaRef:
         """Return the saga ref of this run's checkpoints: its own saga, and what is still known of earlier ones."""
@@ -486,6 +509,7 @@ class SagaResolver:
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self._deduplicator.resumed_by)[-REMEMBERED:],
+            settled_calls=before.settled_calls if self._is_resuming else (),
             answered_at=answered_at[-_REMEMBERED_ANSWERS:],
         )
 

@@ -8,6 +8,11 @@ reads it from its ``StartingCheckpoint``::
     checkpoint 7    written by a run    saga ref: run-8f3a      the origin
     checkpoint 8    update_state()      no saga ref             one edit; the next run starts here
 
+A pause may end a turn, so that the run which resumes it has another saga. A checkpoint's metadata can't be changed, and
+a chat within one node never writes another checkpoint. So pending writes revise the saga ref, and the last one counts::
+
+    checkpoint 9    saga ref: run-8f3a    revision 1: its turn has ended    revision 2: run-c410
+
 A ``run_id`` is the id that a server, such as LangGraph's Agent Server, assigns to a run.
 """
 
@@ -20,7 +25,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, Literal, Self, cast
 
-from langchain_core.messages import BaseMessage, RemoveMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import BaseMessage, HumanMessage, RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, PendingWrite
@@ -47,7 +52,7 @@ from countermand.agents.langgraph.transaction.rollback_notices import last_turn,
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, Overloaded
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.types import FrozenModel
+from countermand.saga.model.types import FrozenModel, JsonObject
 from countermand.saga.policy.limits import SessionPolicyState
 
 SAGA_REF_KEY = "countermand"
@@ -64,6 +69,9 @@ WRITER = "countermand_rollback"
 
 MERGED = "countermand_merged"
 """The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+_REVISION = "countermand_revision"
+"""The channel of a ``_SagaRefRevision``. LangGraph ignores such a write, since it belongs to none of its tasks."""
 
 _NOT_MADE = "The run has stopped here, because the system was overloaded. This call has no result."
 
@@ -89,6 +97,8 @@ class CheckpointSagaRef(FrozenModel):
         asks: The tools whose calls the run's fork could not undo. Another call of one needs an approval.
         resumed_by: The digests of the idempotency keys with which the thread was resumed.
         answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
+        has_ended_turn: Whether the saga has ended at the run's pause.
+        settled_calls: The ids of the calls with which the messages ended at the last such pause.
     """
 
     format: Literal[1] = 1
@@ -103,6 +113,21 @@ class CheckpointSagaRef(FrozenModel):
     asks: tuple[str, ...] = ()
     resumed_by: tuple[str, ...] = ()
     answered_at: tuple[str, ...] = ()
+    has_ended_turn: bool = False
+    settled_calls: tuple[str, ...] = ()
+
+
+class _SagaRefRevision(FrozenModel):
+    """Replaces the saga ref of a checkpoint. ``calls`` has the changes to ``StartingCheckpoint.earlier_calls``."""
+
+    number: int
+    saga_ref: CheckpointSagaRef
+    calls: JsonObject
+
+
+def _revisions_of(saved: CheckpointTuple) -> list[_SagaRefRevision]:
+    written = [value for _, channel, value in saved.pending_writes or [] if channel == _REVISION]
+    return sorted(map(_SagaRefRevision.model_validate_json, written), key=lambda revision: revision.number)
 
 
 def without_repeats(*saga_ids: str) -> tuple[str, ...]:
@@ -146,6 +171,8 @@ class StartingCheckpoint:
         was_overloaded: A task of the earlier run failed with ``Overloaded``.
         has_unaddressed_resume: The starting checkpoint still has an earlier resume value without an interrupt id.
         listed: The interrupts that it lists, by task id. A task whose text approval was withdrawn has none.
+        revisions: How often the saga ref was revised.
+        earlier_calls: The calls of earlier turns that the paused tasks may repeat (``CallLog.dump_for_next_turn``).
         is_answered: The new run's input answers an interrupt.
     """
 
@@ -163,6 +190,8 @@ class StartingCheckpoint:
     was_overloaded: bool
     has_unaddressed_resume: bool
     listed: dict[str, tuple[Interrupt, ...]]
+    revisions: int
+    earlier_calls: JsonObject
     is_answered: bool = False
 
     @property
@@ -254,12 +283,17 @@ class GraphThread:
         start = newest_first[0]
         interrupts = [pending_interrupts(checkpoint) for checkpoint in newest_first]
 
-        for edit in edits:
+        revisions = 0
+        earlier_calls: JsonObject = {}
+        for checkpoint in reversed(newest_first):
             # A run from an older checkpoint begins with a copy of it, and may have paused before it wrote another.
             # Only that copy then names the run's saga.
-            if edit.metadata.get("source") == "fork" and (fork_ref := edit.metadata.get(SAGA_REF_KEY)):
+            if checkpoint.metadata.get("source") == "fork" and (fork_ref := checkpoint.metadata.get(SAGA_REF_KEY)):
                 saga_ref = _parsed(fork_ref)
-                break
+            for revision in _revisions_of(checkpoint):
+                saga_ref = revision.saga_ref
+                earlier_calls |= revision.calls
+                revisions += 1
 
         return StartingCheckpoint(
             saga_ref=saga_ref,
@@ -276,6 +310,18 @@ class GraphThread:
             was_overloaded=has_failed_with(start, Overloaded),
             has_unaddressed_resume=has_unaddressed_resume(start),
             listed=interrupts_by_task(start),
+            revisions=revisions,
+            earlier_calls=earlier_calls,
+        )
+
+    async def revise_saga_ref(
+        self, origin: StartingCheckpoint, saga_ref: CheckpointSagaRef, calls: JsonObject, caller: WaitingCaller
+    ) -> None:
+        """Replace the saga ref of the checkpoint that ``origin`` has read, and add to its ``earlier_calls``."""
+        changed = {name: value for name, value in calls.items() if origin.earlier_calls.get(name) != value}
+        revision = _SagaRefRevision(number=origin.revisions + 1, saga_ref=saga_ref, calls=changed)
+        await self._put_writes(
+            [(_REVISION, revision.model_dump_json(exclude_defaults=True))], str(uuid.uuid4()), caller
         )
 
     async def read(self, at: RunnableConfig, caller: WaitingCaller) -> CheckpointTuple | None:
@@ -315,13 +361,26 @@ class GraphThread:
 
     async def clear_resume_value(self, caller: WaitingCaller) -> None:
         """Remove the resume value without an interrupt id from the checkpoint that the run starts from."""
-        start = replace(self, checkpoint_id=self.start).config
-        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, CLEAR_RESUME, NO_TASK)
+        await self._put_writes(CLEAR_RESUME, NO_TASK, caller)
 
     async def set_interrupts(self, task_id: str, interrupts: tuple[Interrupt, ...], caller: WaitingCaller) -> None:
         """Replace the interrupts of a task in the checkpoint that the run starts from."""
+        await self._put_writes(interrupt_writes(interrupts), task_id, caller)
+
+    async def show_notice(self, report: SagaReport, notice: str, caller: WaitingCaller) -> None:
+        """Show a notice in the state of a paused thread, as a pending write. An update would drop the interrupt.
+
+        If that is not possible, the notice comes with the input of the next run.
+        """
+        # Without a reducer, a second write by that input would fail the run.
+        if isinstance(self.graph.channels.get("messages"), LastValue):
+            return
+        if update := await self.with_notices([(report, notice)], caller, begins_turn=True):
+            await self._put_writes([("messages", update)], NO_TASK, caller)
+
+    async def _put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
         start = replace(self, checkpoint_id=self.start).config
-        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, interrupt_writes(interrupts), task_id)
+        await caller.call(self.saver.put_writes, self.saver.aput_writes, start, writes, task_id)
 
     async def state(self, caller: WaitingCaller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""
@@ -397,8 +456,10 @@ class GraphThread:
             # A run from the checkpoint that was named would fork before these messages.
             self.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
 
-    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller) -> Sequence[object]:
-        """Return an update of ``messages`` that inserts notices before the turn which a resumed run continues."""
+    async def with_notices(
+        self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller, *, begins_turn: bool
+    ) -> Sequence[object]:
+        """Return an update of ``messages`` that inserts notices before the turn that a run continues or begins."""
         channel = cast("Any", self.graph.channels.get("messages"))
         if channel is None:
             return []
@@ -410,13 +471,17 @@ class GraphThread:
         if not added:
             return []
 
-        turn = last_turn(messages)
+        # Providers reject a message between a call and its answer.
+        may_append = not unanswered_calls(messages)
+        # After a breakpoint, an update has added the user's next message already.
+        awaits_message = begins_turn and not any(isinstance(last, HumanMessage) for last in messages[-1:])
+        turn = len(messages) if awaits_message and may_append else last_turn(messages)
         wanted = [*messages[:turn], *added, *messages[turn:]]
-        # Only the state's own reducer knows how its messages are replaced, so both ways are tried on a copy.
-        for update in ([RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):
+        # Only the state's own reducer knows how its messages are replaced, so all ways are tried on a copy.
+        for update in (added, [RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):
             trial = channel.from_checkpoint(copy(messages))
             with suppress(ValueError, TypeError):
                 if trial.update([update]) and trial.get() == wanted:
                     return update
-        # The reducer only appends. Providers reject a message between a call and its answer.
-        return [] if unanswered_calls(messages) else added
+        # The reducer only appends.
+        return added if may_append else []

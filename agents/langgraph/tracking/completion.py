@@ -23,11 +23,10 @@ from itertools import takewhile
 from typing import Any, Literal, cast
 
 from langchain_core.messages import AIMessage, ToolCall, ToolMessage
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
 from countermand.agents.langgraph.deduplication.call_record import fingerprint_of
-from countermand.agents.langgraph.deduplication.refused_calls import digests_of_ids
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.internals import is_for_unknown_tool
 from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition
@@ -51,9 +50,11 @@ class TrackedGraphRun:
         resumable: Whether its tasks can be interrupted.
         interrupted: Whether a task raised an interrupt, or a breakpoint was reached.
         stopped: Whether the graph has ended at that interrupt.
+        interrupts: The interrupts with which it has ended.
         last_response: The last response of a model in the graph.
         messages: The messages of its state, as its last task received them.
         step: Its current superstep.
+        refusals_in_prompt: The identities of the refused calls whose answers were in its last prompt.
         may_continue: Whether its refusals roll nothing back, because of a ``rollback`` option.
     """
 
@@ -63,9 +64,11 @@ class TrackedGraphRun:
     resumable: bool = False
     interrupted: bool = False
     stopped: bool = False
+    interrupts: tuple[Interrupt, ...] = ()
     last_response: AIMessage | None = None
     messages: Sequence[object] = ()
     step: int = 0
+    refusals_in_prompt: Collection[str] = ()
     may_continue: bool = False
 
 
@@ -105,10 +108,14 @@ class CompletionTracker:
 
     Attributes:
         continues: Whether the run continues from a checkpoint, and not from new input.
+        begins_turn: Whether it continues from a pause that has ended a turn.
+        settled_calls: The ids of the calls with which that turn's messages end. Its saga has judged them.
     """
 
     def __init__(self, transaction: Transaction, may_end_early: Collection[str]) -> None:
         self.continues = False
+        self.begins_turn = False
+        self.settled_calls: Collection[str | None] = ()
         self._transaction = transaction
         self._call_log = transaction.call_log
         self._tools = transaction.graph_tools
@@ -127,6 +134,7 @@ class CompletionTracker:
         """
         graph = agent_node.graph
         self.read(prompt, graph, graph.step)
+        graph.refusals_in_prompt = self._call_log.refusals_in(prompt)
         if graph.last_response is not None:
             # Only the first prompt of a graph shows with what it was started.
             return
@@ -250,16 +258,35 @@ class CompletionTracker:
             key = (call["name"], call["id"])
             answer = by_id.get(call["id"] or "")
             if answer is None:
+                self._close_original_of(call, asking, graph)
                 self._open.setdefault(key, _RequestedToolCall(call, graph))
             elif self._has_effect(call, graph) or self._may_be_removed(call, answer):
                 # The answers that new input brings along are those of earlier sagas.
                 is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
-                if is_of_this_saga:
+                answered = self._as_answered(call, answer)
+                if is_of_this_saga and (answered is call or self._has_effect(answered, graph)):
                     # The call log ignores this if the call reached its tool. The previous superstep wrote the result.
-                    self._refuse(call, graph, step - 1, f"{answer.text:.200}")
+                    self._refuse(answered, graph, step - 1, f"{answer.text:.200}")
                 self._close(key)
             else:
                 self._record_tool_result(answer)
+
+    def _as_answered(self, call: ToolCall, answer: ToolMessage) -> ToolCall:
+        """The call with the tool that has answered it. A reviewer can change the tool without changing the message."""
+        if answer.name and answer.name != call["name"] and self._tools.is_known(answer.name):
+            return {**call, "name": answer.name}
+        return call
+
+    def _close_original_of(self, call: ToolCall, asking: AIMessage, graph: TrackedGraphRun) -> None:
+        """Take a call that no model has written for a reviewer's edit of one that its message no longer has."""
+        if not self.continues or (call["name"], call["id"]) in self._open:
+            return
+        kept = {(each["name"], each["id"]) for each in asking.tool_calls}
+        for key, original in self._open.copy().items():
+            was_under_review = original.agent_node is None and original.progress == "asked"
+            if was_under_review and original.graph is graph and key not in kept:
+                self._close(key)
+                return
 
     def graph_ended(self, graph: TrackedGraphRun, *, failed: bool) -> None:
         """Release the calls of a graph that has failed or stopped early, so that a retry gets their results."""
@@ -275,18 +302,35 @@ class CompletionTracker:
         if failed or self._call_log.effects_within(graph.parent, graph.name):
             unfinished.allow_retry(graph.parent, graph.name)
 
-    def run_ended(self) -> None:
-        """Account for the calls that are still open. Until now, another node or an outer graph could make them."""
+    def run_ended(self, *, is_paused: bool) -> None:
+        """Account for the calls that are still open. Until now, another node or an outer graph could make them.
+
+        In a run that ``is_paused``, a call without an effect may be the very question to the user.
+        """
         for requested in self._open.copy().values():
-            if not self._has_effect(requested.call, requested.graph):
-                self._stop_for_open_read(requested)
-            # Code that makes the call with the model's arguments need not add an answer to the messages.
-            elif not self._call_log.has_succeeded(
-                requested.call["name"], self._arguments(requested.call, requested.graph)
-            ):
+            if self._is_missing_effect(requested):
                 self._refuse(
                     requested.call, requested.graph, requested.graph.step, "the run ended before this call was made"
                 )
+            elif not is_paused and not self._has_effect(requested.call, requested.graph):
+                self._stop_for_open_read(requested)
+
+    def has_waiting_call(self) -> bool:
+        """Whether an effect was interrupted, or a model's last response asks for one that has not begun."""
+        if any(record.is_refused and not record.refusal for record in self._call_log.records):
+            return True
+        for requested in self._open.copy().values():
+            response = requested.graph.last_response
+            is_latest = response is None or requested.call in response.tool_calls
+            if is_latest and requested.progress == "asked" and self._is_missing_effect(requested):
+                return True
+        return False
+
+    def _is_missing_effect(self, requested: _RequestedToolCall) -> bool:
+        # Code that makes the call with the model's arguments need not add an answer to the messages.
+        call = requested.call
+        has_succeeded = self._call_log.has_succeeded(call["name"], self._arguments(call, requested.graph))
+        return self._has_effect(call, requested.graph) and not has_succeeded
 
     def _stop_for_open_read(self, requested: _RequestedToolCall) -> None:
         """Count an agent as stopped if it did not receive the result of its last call, whose tool has no effect."""
@@ -367,7 +411,7 @@ class CompletionTracker:
         """Record a refusal for a call that no task made, and that therefore has no position of its own."""
         requested = self._open.get((call["name"], call["id"]))
         is_from_checkpoint = requested is None or requested.agent_node is None
-        if is_from_checkpoint and self._call_log.replays:
+        if is_from_checkpoint and (self._call_log.replays or call["id"] in self.settled_calls):
             # The earlier saga has judged this call. A replay loads only that saga's successful calls, so one that an
             # alternative has replaced would look blocked.
             return
@@ -377,9 +421,9 @@ class CompletionTracker:
         record = self._call_log.add_blocked(position, tool, args, call["id"] or "")
         if record is None:
             return
-        ids = digests_of_ids(self._tools.declarations(tool, in_subgraph=bool(graph.parent)), args)
-        record.describe(describe_call(tool, args), ids)
-        record.apply_rollback_option(may_be_refused=graph.may_continue)
+        record.describe(describe_call(tool, args))
+        is_optional = self._tools.is_optional(tool, in_subgraph=bool(graph.parent))
+        record.apply_rollback_option(may_be_refused=graph.may_continue or is_optional)
         record.refuse(masked(f"{call['name']}: {why}"))
 
     def _close(self, key: _CallKey) -> None:

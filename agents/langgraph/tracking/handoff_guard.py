@@ -169,19 +169,13 @@ class HandoffGuard:
         self, graph: TrackedGraphRun, handoffs: _GraphHandoffs, senders: list[_ParentCommandExit]
     ) -> None:
         """Tell the call log which of a graph's results don't reach its parent with the commands of the ``senders``."""
-        in_parent = set(_answered_calls([each.command.update for each in senders]))
-        # A ``Send`` gives its messages only to the next agent.
-        passed_on = in_parent.union(_answered_calls([each.command.goto for each in senders]))
+        passed_on = set(_answered_calls([(each.command.update, each.command.goto) for each in senders]))
         # A node that gets a result and then builds a command passes on what it wants to. A tool's command can't.
         has_dropped_siblings = bool(handoffs.call_ids - handoffs.commands.keys() - passed_on)
         depth = len(graph.parent)
         for record in self._call_log.calls_within(graph.parent, graph.name):
-            if not record.done or record.superseded or in_parent.intersection(record.call_ids):
+            if not record.done or record.superseded:
                 continue
-            is_models_call = bool(record.call_ids) and len(record.position) == depth + 1
-            if is_models_call:
-                self._call_log.result_not_passed_on(record, graph.parent)
-
             is_unread = record.position[depth].step == graph.step and passed_on.isdisjoint(record.call_ids)
             is_senders_call = any(is_below(record.position, each.agent_node.position) for each in senders)
             if is_unread and (has_dropped_siblings or not is_senders_call):

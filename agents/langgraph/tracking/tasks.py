@@ -60,6 +60,7 @@ from countermand.agents.langgraph.tracking.child_tasks import ChildTaskNumbering
 from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
+from countermand.agents.langgraph.tracking.pauses import PauseTracker
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
 
@@ -126,6 +127,7 @@ class TaskTracker(GraphCallbackHandler):
         root: The run of the outermost graph.
         output: What that graph has returned.
         completion: Tracks whether its agents finish.
+        pauses: Decides what its interrupts mean for the saga.
         at_breakpoints: The subgraphs of the tasks that a breakpoint within them has paused.
         interrupt_ids: The ids of the interrupts that tasks have raised.
         superstep_shift: Set until the first task shows how many supersteps an update or a fork has inserted.
@@ -141,6 +143,7 @@ class TaskTracker(GraphCallbackHandler):
         self.root = root
         self.output: object = None
         self.completion = CompletionTracker(outer.transaction, options.may_end_early)
+        self.pauses = PauseTracker(options.on_interrupt, outer.transaction.call_log, self.completion)
         self.superstep_shift: SuperstepShift | None = None
         self.at_breakpoints: list[SubgraphRun] = []
         self.interrupt_ids: set[str] = set()
@@ -251,6 +254,7 @@ class TaskTracker(GraphCallbackHandler):
         if graph := self._graphs.get(event.run_id):
             graph.interrupted = True
             graph.stopped = True
+            graph.interrupts = tuple(event.interrupts)
 
     @override
     def on_tool_start(
@@ -363,6 +367,12 @@ class TaskTracker(GraphCallbackHandler):
         for attempt in [*self._attempts.values()]:
             if attempt.error is error and not _is_in_handler(attempt) and attempt.graph.resumable:
                 self._call_log.unfinished.task_paused(attempt.task.position, attempt.agent_node.agent.path)
+
+    def last_call_ids(self) -> tuple[str, ...]:
+        """The ids of the calls with which the messages of the paused graphs end."""
+        graphs = [self.root, *(task.graph for task in self.pauses.tasks)]
+        calls = [call for graph in graphs for call in _last_calls(graph.messages, graph.last_response)[0]]
+        return tuple(sorted({call["id"] or "" for call in calls}))
 
     def _check_handoff(self, run_id: UUID, output: object) -> None:
         """Give the model an error in place of a handoff that can't take place together with its other calls."""
@@ -497,13 +507,21 @@ class TaskTracker(GraphCallbackHandler):
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
-        if self.completion.continues and not self._transaction.saga_client.started:
+        continues_turn = self.completion.continues and not self.completion.begins_turn
+        if continues_turn and not self._transaction.saga_client.started:
             self._recall_undeclared(graph)
         may_call = self._unanswered_undeclared(graph)
         self._check_plain_functions(graph, may_call)
 
         resumable_id = task_id if graph.resumable else None
-        task = TaskContext(position, resumable_id, _only_call(inputs), graph.messages, outer.task if outer else None)
+        task = TaskContext(
+            position,
+            resumable_id,
+            _only_call(inputs),
+            graph.messages,
+            outer.task if outer else None,
+            refusals_in_prompt=lambda: graph.refusals_in_prompt,
+        )
         self._tasks[task_id] = task
         if caller:
             caller.children.task_started(cast("ChildTaskId", position[-1].child), task, ChildTaskStart(node, inputs))
@@ -674,6 +692,9 @@ class TaskTracker(GraphCallbackHandler):
             caller.children.set_paused(cast("ChildTaskId", position[-1].child))
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
+        # A graph with a thread of its own returns at its interrupt, and the run goes on.
+        if not any(segment.graph.startswith(DETACHED) for segment in position):
+            self.pauses.task_paused(attempt.agent_node, interrupt)
         if _is_in_handler(attempt) or attempt.task.is_left_over or not attempt.graph.resumable:
             return
         path = attempt.agent_node.agent.path

@@ -356,10 +356,13 @@ def _why_refused(transaction: Transaction) -> RollbackCause | None:
 def _advice_on_refusal(call_log: CallLog, refused: CallRecord) -> str:
     """Suggest the declaration with which the run would have committed although this call was refused.
 
-    Say ``book(hotel="Ritz")`` was refused, and ``book(hotel="Plaza")`` then succeeded. The advice is to declare
-    ``alternatives=['hotel']``.
+    Say plain code was refused ``book(hotel="Ritz")``, and ``book(hotel="Plaza")`` then succeeded. The advice is to
+    declare ``alternatives=['hotel']``.
     """
-    if_independent = 'if the calls of a run are independent, pass rollback="on_error"'
+    if_independent = (
+        f"if a run may commit without {refused.tool}, declare it with optional=True; if all calls are independent, "
+        'pass rollback="on_error"'
+    )
     # These are the tool's successful calls that were made after the refusal.
     reactions = [record for record in call_log.effects() if refused.identity in record.preceding.refused]
     had_valid_arguments = bool(refused.fingerprint)

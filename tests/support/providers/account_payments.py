@@ -60,6 +60,7 @@ async def _price(call: Call) -> Money:
     probe_by="key",
     idempotent=True,
     price=_price,
+    alternatives=[],
 ).on_worker
 @tool(args_schema=Pay)
 async def pay_out(call: StepContext, account: int, amount: int, currency: str, note: str) -> Paid:

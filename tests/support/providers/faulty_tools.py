@@ -10,7 +10,6 @@ from typing import Generic, Literal, TypeVar
 from pydantic import BaseModel
 
 from countermand import ProbeResult, StepContext, ToolRefused, ToolUnavailable, UndoResult
-from countermand.saga.model.tool_options import OnFailure
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import EffectKind, FrozenModel
@@ -170,7 +169,7 @@ def faulty_tool(
     operation: Operation[WireT],
     *,
     effect: EffectKind = EffectKind.COMPENSABLE,
-    on_failure: OnFailure = "rollback",
+    optional: bool = False,
     attempts: int = 2,
     start_to_close: timedelta = START_TO_CLOSE,
 ) -> ToolSpec[CallFaults, Made]:
@@ -204,7 +203,7 @@ def faulty_tool(
         visible_within=start_to_close,
         declared_timeout=start_to_close,
         max_attempts=attempts,
-        on_failure=on_failure,
+        optional=optional,
     )
 
 
@@ -223,7 +222,7 @@ hold_stock_slowly = faulty_tool("hold_stock_slowly", STOCK, start_to_close=timed
 hold_money_slowly = faulty_tool("hold_money_slowly", MONEY, start_to_close=timedelta(seconds=30))
 make_cluster = faulty_tool("make_cluster", CLUSTER)
 write_route = faulty_tool("write_route", ROUTE)
-try_stock = faulty_tool("try_stock", STOCK, on_failure="continue")
+try_stock = faulty_tool("try_stock", STOCK, optional=True)
 send_note = faulty_tool("send_note", MAIL, effect=EffectKind.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
 send_note_patiently = replace(

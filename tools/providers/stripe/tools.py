@@ -74,6 +74,7 @@ async def release_card_payment(call: Call[CardPayment]) -> UndoResult | Pending:
     probe_by="key",
     idempotent=True,
     price=lambda call: call.args["amount"],
+    alternatives=["payment_method"],
     timeout=BANK_TIMEOUT,
     # Releasing a hold is safe in any order, so this undo does not wait for one that fails.
     independent_undo=True,

@@ -73,6 +73,7 @@ async def _list_clusters() -> list[ListedEffect]:
     probe=_find_cluster,
     probe_by="key",
     price=lambda call: quote_total(call.args["quote_id"]),
+    alternatives=[],
     purchase="quote_id",
     paid_by="authorize_payment",
     timeout=timedelta(minutes=2),

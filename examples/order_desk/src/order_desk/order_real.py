@@ -123,6 +123,7 @@ async def terminate_environment(call: Call[LaunchedInstances]) -> UndoResult | P
     probe_by="key",
     idempotent=True,
     price=lambda call: quote_total(call.args["quote_id"]),
+    alternatives=[],
     purchase="quote_id",
     paid_by="hold_order_payment",
     timeout=timedelta(seconds=15),

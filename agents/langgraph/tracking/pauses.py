@@ -1,0 +1,110 @@
+"""Decides whether a run's pause commits its saga, or holds it open.
+
+These two graphs look alike, so ``wrap(on_interrupt=...)`` says which is which::
+
+    pay rent       interrupt("Anything else?")    "commit": the turn is over, and the answer begins another saga
+    book flight    interrupt("Which hotel?")      "hold": the order is half done, and the answer continues its saga
+
+A pause needs no declaration if a call waits in it, as for an approval or for its provider. Such a pause always holds.
+So does a breakpoint, unless the option names the node that follows it. If several tasks pause at once, the saga commits
+only if all of them say so.
+"""
+
+from collections.abc import Collection
+from fnmatch import fnmatchcase
+
+from langgraph.errors import GraphInterrupt
+from langgraph.types import Interrupt
+
+from countermand.agents.langgraph.approvals import is_approval
+from countermand.agents.langgraph.calls.step_call import is_for_pending
+from countermand.agents.langgraph.deduplication.call_log import CallLog
+from countermand.agents.langgraph.internals import is_breakpoint
+from countermand.agents.langgraph.options import InterruptMode, OnInterrupt
+from countermand.agents.langgraph.task_positions import TaskPosition
+from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker
+from countermand.saga.model.errors import CountermandError
+
+
+class PauseTracker:
+    """Collects the interrupts of one run.
+
+    Attributes:
+        tasks: The tasks that have paused, including those around the task that has raised an interrupt.
+    """
+
+    def __init__(self, declared: OnInterrupt | None, call_log: CallLog, completion: CompletionTracker) -> None:
+        self.tasks: list[AgentNode] = []
+        self._default: InterruptMode | None = declared if isinstance(declared, str) else None
+        self._by_node = dict[str, InterruptMode]() if declared is None or isinstance(declared, str) else declared
+        self._call_log = call_log
+        self._completion = completion
+        # By the id of each interrupt, the innermost task that has raised it.
+        self._raised_by: dict[str, AgentNode] = {}
+        self._always_holds = False
+
+    def task_paused(self, task: AgentNode, pause: GraphInterrupt) -> None:
+        """Record that an interrupt has ended a task."""
+        self.tasks.append(task)
+        if is_breakpoint(pause) or any(map(_waits_for_call, pause.args[0])):
+            self._always_holds = True
+            return
+        for interrupt in pause.args[0]:
+            self._raised_by.setdefault(interrupt.id, task)
+
+    @property
+    def positions(self) -> list[TaskPosition]:
+        """The positions of the innermost paused tasks."""
+        return [task.position for task in self._raised_by.values()]
+
+    @property
+    def may_name_breakpoint(self) -> bool:
+        """Whether ``commits`` needs the nodes that follow a breakpoint."""
+        return not self.tasks and "commit" in self._by_node.values()
+
+    @property
+    def may_end_saga(self) -> bool:
+        """Whether an interrupt so far will commit or fail the saga, unless a parallel task holds it."""
+        modes = self._modes().values()
+        is_undeclared = None in modes and bool(self._call_log.effects())
+        return not self._always_holds and ("commit" in modes or is_undeclared)
+
+    def commits(self, after_breakpoint: Collection[str]) -> bool:
+        """Whether the run's pause commits. ``after_breakpoint`` has the next nodes, if no task has paused.
+
+        Raises:
+            CountermandError: The pause follows an effect, and is not declared.
+        """
+        modes = self._modes() | {node: self._mode_of(node) or "hold" for node in after_breakpoint}
+        if self._always_holds or "hold" in modes.values() or self._completion.has_waiting_call():
+            return False
+        effects = self._call_log.effects()
+        undeclared = [node for node, mode in modes.items() if mode is None]
+        if undeclared and effects:
+            node = undeclared[0]
+            raise CountermandError(
+                f"the node {node!r} has interrupted the run after {effects[0].tool}: pass "
+                f"wrap(on_interrupt={{{node!r}: 'commit'}}) if that ends a turn of a chat, or 'hold' in place of "
+                "'commit' if the work continues after the answer"
+            )
+        return set(modes.values()) == {"commit"}
+
+    def _modes(self) -> dict[str, InterruptMode | None]:
+        return {task.agent.path: self._mode_of(task.agent.path) for task in self._raised_by.copy().values()}
+
+    def _mode_of(self, node: str) -> InterruptMode | None:
+        """The mode of the first entry that matches a node's path."""
+        for pattern, mode in self._by_node.items():
+            # A middleware's name may have brackets, which a pattern would take for a set of characters.
+            if node == pattern or fnmatchcase(node, pattern):
+                return mode
+        return self._default
+
+
+def _waits_for_call(interrupt: Interrupt) -> bool:
+    """Whether an interrupt is one of ours, or one of LangChain's human-in-the-loop middleware."""
+    match interrupt.value:
+        case {"action_requests": _, "review_configs": _} | {"countermand_approval": _}:
+            return True
+        case _:
+            return is_approval(interrupt) or is_for_pending(interrupt)

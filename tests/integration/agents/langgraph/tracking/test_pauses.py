@@ -1,0 +1,176 @@
+# LangGraph's graphs and states are partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""``on_interrupt``: a pause ends a turn and commits, or holds its saga open."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import Command, interrupt
+
+from countermand import Countermand, CountermandError, SagaRolledBack
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, asks, chain
+
+
+def listen(_state: MessagesState) -> dict[str, Any]:
+    return {"messages": [HumanMessage(interrupt("Your turn."))]}
+
+
+def assistant(desk: Desk, **options: Any) -> Any:
+    return create_agent(Obedient(script=[]), [desk.book], **options)
+
+
+def loop(agent: Any, listener: Any = listen) -> Any:
+    builder = StateGraph(MessagesState).add_sequence([("assistant", agent), ("listen", listener)])
+    return builder.add_edge(START, "assistant").add_edge("listen", "assistant")
+
+
+def with_node(agent: Any) -> Any:
+    return loop(agent).compile(checkpointer=InMemorySaver())
+
+
+def in_subgraph(agent: Any) -> Any:
+    return chain(loop(agent).compile(), checkpointer=InMemorySaver())
+
+
+def in_entrypoint(agent: Any) -> Any:
+    @entrypoint(checkpointer=InMemorySaver())
+    def chat(request: dict[str, Any]) -> None:
+        while True:
+            messages = agent.invoke(request)["messages"]
+            request = {"messages": [*messages, HumanMessage(interrupt("Your turn."))]}
+
+    return chat
+
+
+def first(text: str) -> Any:
+    return {"messages": [text]}
+
+
+def notices(state: Any) -> int:
+    return sum(str(message.id).endswith("-compensated") for message in state["messages"])
+
+
+SHAPES = pytest.mark.parametrize("shape", [with_node, in_subgraph, in_entrypoint])
+
+
+@SHAPES
+def test_each_turn_is_a_saga_of_its_own(sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]) -> None:
+    chat = sagas.wrap(shape(assistant(desk)), on_interrupt="commit")
+    chat.invoke(first("book:taxi"), THREAD)
+    for text in ("book:taxi", " ", "book:car", "book:room"):
+        assert chat.invoke(Command(resume=text), THREAD)["__interrupt__"]
+
+    with pytest.raises(SagaRolledBack):
+        chat.invoke(Command(resume="book:flight book:car"), THREAD)
+    chat.invoke(first("book:train"), THREAD)
+
+    assert desk.made == ["taxi", "taxi", "room", "flight", "train"]
+    assert desk.booked == ["room", "taxi", "taxi", "train"]
+
+
+@SHAPES
+def test_a_review_within_a_later_turn_holds(sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]) -> None:
+    agent = assistant(desk, middleware=[HumanInTheLoopMiddleware({"book": True})])
+    chat = sagas.wrap(shape(agent), on_interrupt="commit")
+    approve = {"decisions": [{"type": "approve"}]}
+    chat.invoke(first("book:taxi"), THREAD)
+    for answer in (approve, "book:flight book:room", approve):
+        chat.invoke(Command(resume=answer), THREAD)
+
+    with pytest.raises(SagaRolledBack):
+        chat.invoke(Command(resume={"decisions": [{"type": "reject"}]}), THREAD)
+
+    assert desk.made == ["taxi", "flight"]
+    assert desk.booked == ["taxi"]
+
+
+def test_an_undeclared_pause_fails_after_the_first_effect(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.wrap(with_node(assistant(desk)), on_rollback="return")
+    assert chat.invoke(first(" "), THREAD)["__interrupt__"]
+
+    with pytest.raises(CountermandError, match=r"wrap\(on_interrupt=\{'listen': 'commit'\}\)"):
+        chat.invoke(Command(resume="book:taxi"), THREAD)
+
+    assert desk.booked == []
+
+
+@pytest.mark.parametrize(("mode", "booked"), [("commit", ["taxi"]), ("hold", [])])
+def test_a_reader_may_leave_at_the_interrupt(sagas: Countermand, desk: Desk, mode: Any, booked: list[str]) -> None:
+    chat = sagas.wrap(with_node(assistant(desk)), on_interrupt={"listen": mode})
+    stream = chat.stream(first("book:taxi"), THREAD)
+    assert any("__interrupt__" in chunk for chunk in stream)
+
+    chat.invoke(first(" "), THREAD)
+    stream.close()
+
+    assert desk.booked == booked
+
+
+def test_a_chat_goes_on_after_a_turn_that_was_rolled_back(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.wrap(with_node(assistant(desk)), on_interrupt="commit", on_rollback="return")
+
+    failed = chat.invoke(first("book:flight book:car"), THREAD)
+    assert [each.value for each in failed["__interrupt__"]] == ["Your turn."]
+    assert notices(failed) == notices(chat.get_state(THREAD).values) == 1
+
+    assert notices(chat.invoke(Command(resume="book:train"), THREAD)) == 1
+    assert desk.booked == ["train"]
+
+
+def test_the_next_turn_learns_of_a_revocation(sagas: Countermand, desk: Desk) -> None:
+    sagas.add(desk.book)
+    chat = sagas.wrap(with_node(assistant(desk)), on_interrupt="commit")
+    report = sagas.report(chat.invoke(first("book:taxi"), THREAD))
+    assert report is not None
+    chat.invoke(Command(resume="book:room"), THREAD)
+
+    sagas.revoke(report.id, by="test", reason="unwanted")
+
+    assert notices(chat.invoke(Command(resume=" "), THREAD)) == 1
+    assert desk.booked == ["room"]
+
+
+def test_a_node_that_books_and_then_listens_books_once_a_turn(sagas: Countermand, desk: Desk) -> None:
+    def book_and_listen(state: MessagesState) -> dict[str, Any]:
+        desk.book("taxi")
+        return listen(state)
+
+    graph = loop(lambda _: None, book_and_listen).compile(checkpointer=InMemorySaver())
+    chat = sagas.wrap(graph, on_interrupt="commit")
+    for given in (GO, None, Command(resume="again"), Command(resume="again")):
+        chat.invoke(given, THREAD)
+
+    assert desk.booked == ["taxi"] * 3
+
+
+def test_a_turn_may_end_with_a_tools_result(sagas: Countermand, desk: Desk) -> None:
+    agent = chain(lambda state: {"messages": asks("book", what=state["messages"][-1].text)}, ToolNode([desk.book]))
+    chat = sagas.wrap(with_node(agent), on_interrupt="commit")
+
+    chat.invoke(first("taxi"), THREAD)
+    report = sagas.report(chat.invoke(Command(resume="room"), THREAD))
+
+    assert desk.booked == ["room", "taxi"]
+    assert report is not None
+    assert report.replacements == ()
+
+
+def test_a_named_breakpoint_commits(sagas: Countermand, desk: Desk) -> None:
+    graph = loop(assistant(desk), lambda _: None).compile(checkpointer=InMemorySaver(), interrupt_before=["listen"])
+    chat = sagas.wrap(graph, on_interrupt={"listen": "commit"}, on_rollback="return")
+
+    chat.invoke(first("book:taxi"), THREAD)
+    for text in ("book:flight book:car", "book:taxi"):
+        chat.update_state(THREAD, first(text), as_node="listen")
+        chat.invoke(None, THREAD)
+
+    assert desk.booked == ["taxi", "taxi"]
+    assert notices(chat.get_state(THREAD).values) == 1
