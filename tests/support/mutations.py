@@ -48,7 +48,7 @@ AGENTS = {
         27,
         Change(
             "agents/langgraph/deduplication/call_log.py",
-            "return is_unaware_repeat or self.counts_as_released(record)",
+            "return self.counts_as_released(record)",
             "return True",
         ),
     ),
@@ -107,8 +107,8 @@ AGENTS = {
         4,
         Change(
             "agents/langgraph/threads/branches.py",
-            "if report is not None and _needs_notice(report, finished):",
-            "if False:",
+            "if report is not None and _needs_notice(report, finished) else None",
+            "if False else None",
         ),
     ),
     "a repeated request runs again": SeedMutation(

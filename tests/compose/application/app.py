@@ -77,4 +77,4 @@ def plan(state: MessagesState) -> dict:
 
 builder = StateGraph(MessagesState).add_node(PLANNER, plan).add_node("tools", ToolNode([book]))
 builder.add_edge(START, PLANNER).add_conditional_edges(PLANNER, tools_condition).add_edge("tools", PLANNER)
-agent = Countermand(name="trips").wrap(builder.compile())
+agent = Countermand(name="trips").wrap(builder.compile(), on_interrupt="hold")

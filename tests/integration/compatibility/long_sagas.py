@@ -46,7 +46,7 @@ def take_seat(what: str) -> str:
     return what
 
 
-@compensable(undo=lambda _: None, price=lambda _: Money(amount=500, currency="eur"))
+@compensable(undo=lambda _: None, price=lambda _: Money(amount=500, currency="eur"), alternatives=[])
 def buy_ticket(what: str) -> str:
     """Buy a ticket."""
     return what

@@ -109,7 +109,7 @@ def application(settings: Settings | None = None) -> Countermand:
 
 def agent_of(sagas: Countermand, checkpointer: BaseCheckpointSaver[Any] | None = None) -> Any:
     graph: Any = create_agent(CallEachWord(), [book, refund, ask], checkpointer=checkpointer)  # pyright: ignore[reportUnknownVariableType]
-    return sagas.wrap(graph, reads=["ask"])
+    return sagas.wrap(graph, on_interrupt="hold", reads=["ask"])
 
 
 def thread(name: str, **more: str) -> Any:

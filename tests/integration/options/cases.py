@@ -29,7 +29,8 @@ KEYED = {"compensable.undo_by": "key"}
 FENCED = {"compensable.undo_by": "fenced_key"}
 ONE_ATTEMPT = {"max_attempts": 1}
 PROMPT = {"lands_within": MOMENT, "visible_within": MOMENT}
-PRICED = {"price": provider.price}
+NO_ALTERNATIVES = {"alternatives": ()}
+PRICED = {"price": provider.price} | NO_ALTERNATIVES
 
 NOBODY_APPROVES = Policy(approval_within=MOMENT)
 ONE_PURCHASE = Policy(limits=Limits(saga=Limit(money=PRICE)))
@@ -38,6 +39,7 @@ NO_MESSAGE: dict[str, str] = dict.fromkeys(
     ("block", "own_workflow"), "code orders its own calls: there is no model's message"
 )
 NO_GRAPH: dict[str, str] = dict.fromkeys(("block", "own_workflow"), "there is no graph to interrupt")
+OWN_REFUSALS = {"own_workflow": "its code decides what follows a refusal"}
 
 IN_GRAPH = ("as_node", "in_node", "in_served")
 SERVED = ("served", "in_served")
@@ -162,7 +164,7 @@ def confirmed(script: str) -> Callable[[Trial], Awaitable[None]]:
             await trial.run(script)
         finally:
             operator.cancel()
-        if not trial.error and not trial.account.calls:
+        if not trial.error and trial.enter is not served:
             await trial.say("yes")
 
     return run
@@ -189,20 +191,9 @@ _EXECUTION = [
     Case("max_attempts", 2, "tool:down", calls("down", "down"), given_effect=FENCED),
     Case("provider", "<tool>", "tool:a, tool:b", is_paced),
     Case("after", ("hold",), "tool:b hold:slow", takes_turns, no_subject=NO_MESSAGE),
-    of_effect(
-        "on_failure",
-        "continue",
-        "tool:down, hold:b",
-        calls("down", "b"),
-        given=FENCED | ONE_ATTEMPT,
-    ),
-    of_read(
-        "on_failure",
-        "rollback",
-        "hold:a, tool:down, hold:b",
-        calls("a", "down"),
-        given=ONE_ATTEMPT,
-    ),
+    of_effect("optional", True, "tool:down, hold:b", leaves("b"), given=FENCED | ONE_ATTEMPT),
+    of_effect("optional", True, "hold:a, tool:refused", leaves("a"), no_subject=OWN_REFUSALS),
+    of_read("optional", False, "hold:a, tool:down, hold:b", calls("a", "down"), given=ONE_ATTEMPT),
     of_effect("timeout", SECOND, "tool:slow_undo, hold:refused", lambda trial: len(trial.account.undos) > 1),
     of_effect("compensable.independent_undo", True, "hold:a, tool:stuck, hold:refused", is_overtaken),
 ]
@@ -259,7 +250,9 @@ _MONITORING = [
 
 _COST = [
     not_for_reads("price", "free", "tool:a", leaves("a"), policy=ONE_PURCHASE),
-    not_for_reads("price", provider.price, "tool:a, tool:b", calls("a"), policy=ONE_PURCHASE),
+    not_for_reads(
+        "price", provider.price, "tool:a, tool:b", calls("a"), given_effect=NO_ALTERNATIVES, policy=ONE_PURCHASE
+    ),
     not_for_reads(
         "purchase", "account", "prepay:a, tool:b", leaves("a", "b"), given_effect=PRICED, policy=ONE_PURCHASE
     ),
@@ -284,10 +277,17 @@ _KEYWORDS = [
     not_for_reads(
         "alternatives",
         ["what"],
-        # Without the earlier write, the last call would be a correction, which needs no option.
         "hold:a, tool:refused, tool:b",
         leaves("a", "b"),
-        no_subject={"own_workflow": "its code decides what follows a refusal"},
+        given_effect=NO_ALTERNATIVES,
+        no_subject=OWN_REFUSALS,
+    ),
+    of_effect(
+        "alternatives",
+        [],
+        "tool:refused, tool:b",
+        leaves(),
+        no_subject=OWN_REFUSALS | {"block": "plain code has no alternatives by default"},
     ),
     of_irreversible("irreversible.outbox", True, "tool:a, hold:b", calls("b", "a")),
     of_effect(
@@ -378,6 +378,23 @@ _WRAP = [
     ),
     of_effect("wrap.check", lambda _state, _report: False, "tool:a", leaves(), raises=IN_GRAPH),
     of_effect("wrap.may_end_early", ["model"], "tool:cut", leaves("cut"), raises=IN_GRAPH),
+    of_effect(
+        "wrap.on_interrupt",
+        "hold",
+        confirmed("tool:a, undeclared:asking"),
+        leaves("a", "asking"),
+        has_threads=True,
+        raises=IN_GRAPH,
+    ),
+    of_effect(
+        "wrap.on_interrupt",
+        {"tools": "commit"},
+        confirmed("tool:a, undeclared:asking, hold:b, hold:refused"),
+        leaves("a", "asking"),
+        given={"wrap.on_interrupt": "hold"},
+        has_threads=True,
+        raises=(*IN_GRAPH, "served"),
+    ),
     of_effect("wrap.on_fork", "undo", edited, leaves("first", "b"), has_threads=True, raises=(*IN_GRAPH, "served")),
     of_effect("wrap.keep_open", MOMENT, "tool:a", is_undone_later, has_threads=True, raises=(*IN_GRAPH, "in_block")),
     of_effect(

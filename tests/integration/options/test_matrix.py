@@ -16,13 +16,14 @@ _METHODS = {"wrap": Countermand.wrap, "transaction": Countermand.transaction}
 
 _IN_GATE = {
     "max_attempts",
-    "on_failure",
+    "optional",
     "interrupts_first",
     "summary",
     "transaction.idempotency_key",
     "wrap.approvals",
     "wrap.keep_open",
     "wrap.on_fork",
+    "wrap.on_interrupt",
     "wrap.on_rollback",
     "wrap.progress",
 }

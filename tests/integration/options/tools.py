@@ -85,7 +85,9 @@ def section(options: Mapping[str, object], owner: str) -> dict[str, Any]:
 def other_tools() -> list[Any]:
     return [
         declare("hold", "function", "compensable", {"price": "free"}),
-        declare("prepay", "function", "compensable", {"price": provider.price, "purchase": "account"}),
+        declare(
+            "prepay", "function", "compensable", {"price": provider.price, "alternatives": [], "purchase": "account"}
+        ),
         declare("spend", "function", "compensable", {"ids": {"what": "voucher"}}),
         declare("remit", "function", "compensable", {"sensitive": ("what",)}),
         declare("catalog", "function", "read_only", {}),

@@ -72,6 +72,7 @@ _EFFECT: dict[str, Any] = {
     "probe": _find,
     "probe_by": "key",
     "price": _price,
+    "alternatives": [],
     "idempotent": True,
     "ids": {"voucher": "voucher"},
 }

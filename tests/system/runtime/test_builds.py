@@ -51,7 +51,7 @@ class Shop:
         def ask(_state: object) -> None:
             self.desk.book(interrupt("What else?"))
 
-        return await server.wrap(chain(fly, ask, checkpointer=self.saver)).ainvoke(given, THREAD)
+        return await server.wrap(chain(fly, ask, checkpointer=self.saver), on_interrupt="hold").ainvoke(given, THREAD)
 
 
 @pytest.fixture

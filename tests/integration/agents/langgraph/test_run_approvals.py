@@ -232,7 +232,7 @@ def test_an_approval_covers_only_the_price_that_it_has_shown(sagas: Countermand)
     def price(_call: Call) -> Money:
         return Money(amount=prices[-1], currency="eur")
 
-    desk = Desk(approval="always", price=price)
+    desk = Desk(approval="always", price=price, alternatives=[])
     graph = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
     graph.invoke(GO, THREAD)
     prices.append(900)

@@ -151,9 +151,9 @@ def test_declared_functions_decide_about_results(sagas: Countermand, desk: Desk)
 
 
 def test_a_call_with_a_cost_is_replaced_only_by_a_declared_alternative(sagas: Countermand, desk: Desk) -> None:
-    pay = compensable(undo=lambda call: desk.cancel(call.result), price=lambda _: Money(amount=1, currency="eur"))(
-        desk.reserve
-    )
+    pay = compensable(
+        undo=lambda call: desk.cancel(call.result), price=lambda _: Money(amount=1, currency="eur"), alternatives=[]
+    )(desk.reserve)
 
     with pytest.raises(SagaRolledBack, match=r"declare alternatives=\['what'\]"):
         sagas.wrap(desk.agent("reserve:car", "reserve:bike", tools=[pay])).invoke(GO)

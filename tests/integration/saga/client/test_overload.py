@@ -52,7 +52,7 @@ async def at_once(count: int, run: Callable[[str], Awaitable[object]]) -> list[o
 
 
 async def test_a_burst_under_one_daily_limit_gets_exactly_that_limit(sagas: Countermand) -> None:
-    desk = Desk(price=lambda _: Money(amount=100, currency="eur"))
+    desk = Desk(price=lambda _: Money(amount=100, currency="eur"), alternatives=[])
     principal = Principal(tenant=f"burst-{time.time_ns()}")
     policy = Policy(limits=Limits(day=Limit(count=25)))
 
@@ -204,7 +204,7 @@ async def test_sagas_that_wait_for_their_providers_hold_no_place_and_no_thread_o
 
 
 async def test_undos_that_hang_delay_no_other_saga(sagas: Countermand) -> None:
-    hanging, priced = Desk(), Desk(price=lambda _: Money(amount=100, currency="eur"))
+    hanging, priced = Desk(), Desk(price=lambda _: Money(amount=100, currency="eur"), alternatives=[])
     all_hang = threading.Barrier(MORE_THAN_A_LOOPS_THREADS + 1)
     recovered = threading.Event()
 

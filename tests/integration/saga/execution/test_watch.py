@@ -24,7 +24,6 @@ from countermand import (
 )
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.residuals_workflow import SLOW, ResidualsWorkflow
-from countermand.saga.model.tool_options import OnFailure
 from countermand.saga.model.types import RETRANSMISSION_TIME
 from countermand.testing import servers
 from tests.support.plans import PlannedStep, PlansPlugin
@@ -64,14 +63,14 @@ class Gateway:
                 self.refunded_after.append(activity.info().scheduled_time - self.lands_at)
         return UndoResult(effective=self.answers[key])
 
-    def tools(self, on_failure: OnFailure = "rollback") -> Toolset:
+    def tools(self, *, optional: bool = False) -> Toolset:
         async def refund(call: Call) -> UndoResult:
             return self.refund(call.undo_key)
 
         async def find(_call: Call) -> Nothing | None:
             return Nothing() if self.has_landed() else None
 
-        @compensable(undo=refund, undo_by="key", max_attempts=1, on_failure=on_failure)
+        @compensable(undo=refund, undo_by="key", max_attempts=1, optional=optional)
         async def pay(idempotency_key: str) -> Nothing:  # noqa: ARG001 - its undo is by key
             """Pay."""
             return self.send()
@@ -149,7 +148,7 @@ async def test_a_request_that_its_client_has_sent_twice_is_undone_twice() -> Non
 
 async def test_a_saga_does_not_continue_past_a_call_that_may_still_land() -> None:
     gateway = Gateway(timedelta(minutes=2))
-    async with skipping(gateway.tools(on_failure="continue")) as (env, server):
+    async with skipping(gateway.tools(optional=True)) as (env, server):
         report = await env.run_plan(PlannedStep(tool="pay"))
         await after_watch(server, report)
 

@@ -52,7 +52,7 @@ def new_tenant() -> Principal:
 def test_a_charge_in_doubt_counts_against_the_day(sagas: Countermand) -> None:
     charged: list[int] = []
 
-    @compensable(undo=lambda call: Desk().cancel(call.result), price=one_euro)
+    @compensable(undo=lambda call: Desk().cancel(call.result), price=one_euro, alternatives=[])
     def charge_unanswered() -> dict[str, int]:
         charged.append(100)
         raise TimeoutError
@@ -72,12 +72,12 @@ def refund_purchase(call: Call) -> None:
     PAID.remove(call.args["what"])
 
 
-@compensable(undo=refund_purchase, price=one_euro)
+@compensable(undo=refund_purchase, price=one_euro, alternatives=[])
 def pay_refundably(what: str) -> None:
     PAID.append(what)
 
 
-@irreversible(approval="never", price=one_euro)
+@irreversible(approval="never", price=one_euro, alternatives=[])
 def pay_for_good(what: str) -> None:
     PAID.append(what)
 
@@ -127,7 +127,7 @@ def stopped_past_its_pivot(
     ids=["tool", "saga", "session"],
 )
 def test_the_rest_of_a_run_has_what_its_start_left_of_the_limits(sagas: Countermand, limits: Limits) -> None:
-    desk = Desk(price=one_euro)
+    desk = Desk(price=one_euro, alternatives=[])
     graph, _ = stopped_past_its_pivot(sagas, desk, books_again=True, policy=Policy(limits=limits))
 
     with pytest.raises(SagaRolledBack):
@@ -171,9 +171,11 @@ def test_a_group_is_completed_across_the_parts_of_a_run(sagas: Countermand, desk
 
 
 def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoked(sagas: Countermand) -> None:
-    desk = Desk(price=one_euro, purchase="what")
+    desk = Desk(price=one_euro, alternatives=[], purchase="what")
 
-    @compensable(undo=lambda call: desk.cancel(call.result), price=one_euro, purchase="what", paid_by="book")
+    @compensable(
+        undo=lambda call: desk.cancel(call.result), price=one_euro, alternatives=[], purchase="what", paid_by="book"
+    )
     def deliver(what: str) -> dict[str, int]:
         return desk.reserve(f"delivery of {what}")
 
@@ -192,7 +194,7 @@ def test_the_rest_of_a_run_needs_no_second_payment_and_says_why_it_is_not_revoke
 
 @pytest.mark.parametrize(("purchases", "left"), [(1, ["fast"]), (2, ["fast", "slow"])])
 def test_overlapping_runs_share_the_limit_of_their_session(sagas: Countermand, purchases: int, left: list[str]) -> None:
-    desk, thinking, fast_ended = Desk(price=one_euro), threading.Event(), threading.Event()
+    desk, thinking, fast_ended = Desk(price=one_euro, alternatives=[]), threading.Event(), threading.Event()
 
     def buy(state: MessagesState) -> None:
         if (what := state["messages"][-1].text) == "slow":

@@ -58,7 +58,12 @@ def test_it_does_not_reach_past_an_unfinished_order_of_its_selection(
             config: Any = {"configurable": {"thread_id": what}}
             needs_approval = what == "unfinished" and unfinished == "unapproved"
             policy = Policy(approvals={"book": "always" if needs_approval else "never"})
-            agent = sagas.wrap(chain(book, checkpointer=InMemorySaver()), principal=Principal(user=user), policy=policy)
+            agent = sagas.wrap(
+                chain(book, checkpointer=InMemorySaver()),
+                on_interrupt="hold",
+                principal=Principal(user=user),
+                policy=policy,
+            )
             with suppress(SagaRolledBack):
                 agent.invoke({"messages": [what]}, config)
 

@@ -46,8 +46,8 @@ def is_own(call: Call) -> bool:
     ("second", "options"),
     [
         pytest.param("attic", {"price": "free"}, id="its object does not exist"),
-        pytest.param("suite", {"price": known_price}, id="it has no price"),
-        pytest.param("suite", {"price": high_price}, id="it exceeds a limit"),
+        pytest.param("suite", {"price": known_price, "alternatives": []}, id="it has no price"),
+        pytest.param("suite", {"price": high_price, "alternatives": []}, id="it exceeds a limit"),
         pytest.param("suite", {"price": "free", "owns": is_own}, id="its id is another's"),
         pytest.param("attic", {"price": "free", "owns": is_own}, id="its owner's check raises"),
     ],

@@ -83,7 +83,7 @@ class Shop:
         def cancel(call: Call[dict[str, int]]) -> None:
             self.log.append(f"undo {call.result['id']}")
 
-        @compensable(undo=cancel, refusals=refusals, price=price)
+        @compensable(undo=cancel, refusals=refusals, price=price, alternatives=[])
         def book(item: str) -> dict[str, int]:
             self.log.append(f"book {item}")
             if item == "car":

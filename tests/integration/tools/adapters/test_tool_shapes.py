@@ -186,7 +186,7 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
             hold("seat")
         interrupt("Go on?")
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     with sagas.transaction():
         graph.invoke(GO, THREAD)
 

@@ -68,14 +68,14 @@ async def test_a_refusal_goes_to_the_model_without_a_retry(sagas: Countermand, d
     assert (desk.booked, state["messages"][-2].text) == (["flight"], "unknown city")
 
 
-@pytest.mark.parametrize("on_failure", [None, "rollback"], ids=["local", "step"])
+@pytest.mark.parametrize("optional", [None, False], ids=["local", "step"])
 async def test_a_blocked_read_is_abandoned_at_its_timeout(
-    sagas: Countermand, desk: Desk, run: Run, on_failure: Any
+    sagas: Countermand, desk: Desk, run: Run, optional: Any
 ) -> None:
     released = threading.Event()
     answers = iter(["late", "in time"])
 
-    @read_only(timeout=timedelta(seconds=1), on_failure=on_failure)
+    @read_only(timeout=timedelta(seconds=1), optional=optional)
     def search() -> str:
         answer = next(answers)
         if answer == "late":

@@ -244,7 +244,7 @@ def test_the_limits_of_a_session_hold_for_runs_with_keys(sagas: Countermand) -> 
     def price(_call: Call) -> Money:
         return Money(amount=60, currency="eur")
 
-    desk = Desk(price=price)
+    desk = Desk(price=price, alternatives=[])
     policy = Policy(limits=Limits(session=Limit(money=Money(amount=100, currency="eur"))))
     graph = cast("Any", create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
     agent = sagas.wrap(graph, policy=policy)
