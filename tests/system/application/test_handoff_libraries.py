@@ -60,7 +60,15 @@ def supervisor_that_forgets(desk: Desk) -> Any:
     return create_supervisor(members, model=model, tools=[desk.book], parallel_tool_calls=True)
 
 
-TEAMS = [swarm, supervisor_that_books, supervisor_of_two, supervisor_that_forgets]
+TEAMS = [swarm, supervisor_that_books, supervisor_of_two]
+
+
+async def test_a_supervisor_that_forgets_books_as_often_as_without_a_saga(sagas: Countermand) -> None:
+    desk = Desk()
+
+    await sagas.wrap(supervisor_that_forgets(desk).compile(), undeclared="refuse").ainvoke(GO)
+
+    assert sorted(desk.made) == desk.booked == ["flight", "flight", "hotel"]
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -181,7 +181,7 @@ async def test_an_interrupt_is_answered_without_a_second_effect(sagas: Counterma
         desk.book("flight")
         desk.book(interrupt("What else?"))
 
-    chat = sagas.chat(serve(sagas, chain(node)))
+    chat = sagas.chat(serve(sagas, sagas.wrap(chain(node), on_interrupt="hold")))
 
     await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True, reason="hotel"))
 
@@ -203,7 +203,7 @@ async def test_a_turn_whose_waiting_node_is_gone_is_held(
     def stay(_state: MessagesState) -> None:
         desk.book("hotel")
 
-    graph = chain(desk.agent("book:flight"), ask, stay)
+    graph = sagas.wrap(chain(desk.agent("book:flight"), ask, stay), on_interrupt="hold")
     chat = sagas.chat(serve(sagas, graph))
     saga_id = f"{chat.session}/t1"
 
@@ -385,7 +385,8 @@ async def test_an_entrypoint_holds_a_conversation(sagas: Countermand, desk: Desk
     def state(given: MessagesState) -> MessagesState:
         return {"messages": messages(given["messages"])}
 
-    chat = sagas.chat(serve(sagas, entrypoint()({"text": text, "messages": messages, "state": state}[takes])))
+    graph = entrypoint()({"text": text, "messages": messages, "state": state}[takes])
+    chat = sagas.chat(serve(sagas, sagas.wrap(graph, on_interrupt="hold")))
 
     first, _ = await asyncio.gather(chat.asay("flight more"), decide(sagas, chat, granted=True, reason="taxi"))
     second = await chat.asay("hotel car")

@@ -379,7 +379,7 @@ async def test_a_run_that_was_given_up_writes_no_result(sagas: Countermand, desk
         desk.book("flight")
         return {"messages": [AIMessage(f"Booked {interrupt('Which seat?')}.")]}
 
-    saga_id, saying = await turn_with_a_loss(sagas, chain(chain(decide)), gate)
+    saga_id, saying = await turn_with_a_loss(sagas, sagas.wrap(chain(chain(decide)), on_interrupt="hold"), gate)
     await until(lambda: asked(sagas, saga_id))
     waits.set()
     await decide_approval(await sagas.client(), f"{saga_id}:a1", granted=True, by="grace", reason="7A")

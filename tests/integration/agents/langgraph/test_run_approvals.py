@@ -172,7 +172,7 @@ def test_a_nodes_own_questions_and_its_approvals_get_their_own_answers(sagas: Co
         desk.book(interrupt("First?"))
         desk.book(interrupt("Second?"))
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     for given in (GO, Command(resume="seat"), _decide("approve"), Command(resume="room"), _decide("approve")):
         graph.invoke(given, THREAD)
 

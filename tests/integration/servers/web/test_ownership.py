@@ -125,8 +125,9 @@ async def agency(tmp_path_factory: pytest.TempPathFactory, page_valkey: RedisSer
         sagas = await stack.enter_async_context(Countermand(desk.book, name="a", settings=settings))
         client = await sagas.client()
         redis = await stack.enter_async_context(RedisConnection(page_valkey.url, PATIENT))
+        served = sagas.serve(sagas.wrap(graph, on_interrupt="hold"), name="desk")
         # The page lets customers revoke if their agent could.
-        served = sagas.serve(graph, name="desk").model_copy(update={"tools": ("revoke_transaction",)})
+        served = served.model_copy(update={"tools": ("revoke_transaction",)})
         site = SiteContext(
             template=ChatClient(client=client, task_queue=sagas.task_queue, session="", graph=served, tenant="acme"),
             feed=SessionFeed(redis),
@@ -183,7 +184,7 @@ async def waiting_line(agency: Agency) -> Order:
 
 
 async def run(agency: Agency, text: str = "hello", *, user: str = ACTED_FOR.user.name) -> Order:
-    agent = agency.sagas.wrap(agency.graph, principal=Principal(user=user, tenant="acme"))
+    agent = agency.sagas.wrap(agency.graph, on_interrupt="hold", principal=Principal(user=user, tenant="acme"))
     thread: Any = {"configurable": {"thread_id": uuid.uuid4().hex}}
     await agent.ainvoke({"messages": [text]}, thread)
     report = await agency.sagas.areport(agent, thread)

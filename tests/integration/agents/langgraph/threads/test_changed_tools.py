@@ -164,7 +164,7 @@ def test_a_node_that_runs_again_is_held_until_its_tool_has_its_arguments_back(sh
             .add_node("pay_and_ask", RunnableLambda(pay_and_ask))
             .add_edge(START, "pay_and_ask")
         )
-        return shop.sagas.wrap(graph.compile(shop.saver))
+        return shop.sagas.wrap(graph.compile(shop.saver), on_interrupt="hold")
 
     pay.__name__ = shop.old
     with_item = compensable(undo=refund)(pay)
@@ -307,7 +307,9 @@ def test_another_tool_with_the_old_parameters_does_not_let_a_changed_one_pass(sh
             return answer
 
         model = says(asks(shop.old, what="fare", cents=100), "Done.")
-        return shop.sagas.wrap(create_agent(model, [tool], middleware=[ask_afterwards], checkpointer=shop.saver))
+        return shop.sagas.wrap(
+            create_agent(model, [tool], middleware=[ask_afterwards], checkpointer=shop.saver), on_interrupt="hold"
+        )
 
     unchanged: Any = priced_payment(shop, 100)
     release(unchanged).invoke(GO, THREAD)
@@ -327,7 +329,7 @@ def test_a_namesake_does_not_let_the_changed_tool_of_a_node_pass(shop: Shop, has
             tool.invoke({"what": "fare"})
             interrupt("Anything else?")
 
-        return shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver))
+        return shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver), on_interrupt="hold")
 
     def pay_for_others(what: str, cents: Any = 100) -> str:
         """Pay for something else."""
@@ -352,7 +354,7 @@ def test_a_tool_node_with_fallbacks_holds_a_run_whose_tool_is_removed(shop: Shop
         tools = ToolNode([shop.payment_tool(name)]).with_fallbacks([RunnableLambda[Any, Any](lambda _state: {})])
         ask_for_payment = RunnableLambda[Any, Any](lambda _state: {"messages": [asks(name, what="fare")]})
         confirm = RunnableLambda[Any, Any](lambda _state: interrupt("Anything else?") and None)
-        return shop.sagas.wrap(chain(ask_for_payment, tools, confirm, checkpointer=shop.saver))
+        return shop.sagas.wrap(chain(ask_for_payment, tools, confirm, checkpointer=shop.saver), on_interrupt="hold")
 
     release(shop.old).invoke(GO, THREAD)
     del name_index._names[shop.old]  # pyright: ignore[reportPrivateUsage]
@@ -371,7 +373,7 @@ def test_a_call_of_a_tool_that_shares_its_name_with_the_applications_holds_no_ru
         of_node.invoke({"what": "fare"})
         interrupt("Anything else?")
 
-    graph = shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver))
+    graph = shop.sagas.wrap(chain(pay_and_ask, checkpointer=shop.saver), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     graph.invoke(Command(resume="No."), THREAD)
 

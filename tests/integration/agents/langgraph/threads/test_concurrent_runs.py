@@ -67,7 +67,9 @@ class Review:
             if (action := state["messages"][-1].text) != "ignore":
                 desk.book(action)
 
-        self.graph = sagas.wrap(chain(reserve, ask, hold, act, checkpointer=saver or InMemorySaver()), progress=True)
+        self.graph = sagas.wrap(
+            chain(reserve, ask, hold, act, checkpointer=saver or InMemorySaver()), on_interrupt="hold", progress=True
+        )
         (self._question,) = self.graph.invoke(GO, THREAD)["__interrupt__"]
 
     def answer(self, action: str, *, by_id: bool = True) -> Any:
@@ -158,7 +160,7 @@ def test_answers_to_two_interrupts_take_turns(sagas: Countermand, desk: Desk, ho
     builder: Any = StateGraph(MessagesState)
     for name in ("left", "right"):
         builder.add_node(name, ask_and_book).add_edge(START, name)
-    graph = sagas.wrap(builder.compile(InMemorySaver()), progress=True)
+    graph = sagas.wrap(builder.compile(InMemorySaver()), on_interrupt="hold", progress=True)
     left, right = graph.invoke(GO, THREAD)["__interrupt__"]
 
     first = hold.start(graph, Command(resume={left.id: "flight"}))
@@ -178,7 +180,9 @@ def test_a_run_whose_saga_was_taken_over_makes_no_call_and_ends_nothing(
         hold()
         desk.book(choices.pop())
 
-    graph = sagas.wrap(chain(book, lambda _: interrupt("Pay?") and None, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(
+        chain(book, lambda _: interrupt("Pay?") and None, checkpointer=InMemorySaver()), on_interrupt="hold"
+    )
     replaced = hold.start(graph, GO)
     graph.invoke(None, THREAD)
     hold.released.set()

@@ -20,7 +20,7 @@ def paused_by(owner: Countermand, desk: Desk) -> Any:
 
     graph = chain(trip, checkpointer=InMemorySaver())
     with owner:
-        owner.wrap(graph).invoke(GO, THREAD)
+        owner.wrap(graph, on_interrupt="hold").invoke(GO, THREAD)
     return graph
 
 

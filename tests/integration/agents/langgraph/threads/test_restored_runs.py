@@ -41,7 +41,8 @@ async def test_neither_continues_a_held_saga(temporal_local: Client, tmp_path: P
         desk.book("hotel")
 
     with Countermand(name="restored", settings=settings) as sagas:
-        client, graph = await sagas.client(), sagas.wrap(chain(book_flight, book_hotel, checkpointer=InMemorySaver()))
+        client = await sagas.client()
+        graph = sagas.wrap(chain(book_flight, book_hotel, checkpointer=InMemorySaver()), on_interrupt="hold")
         await graph.ainvoke(GO, THREAD)
         agent = create_agent(Obedient(script=[]), [desk.book], middleware=[KeepOpenMiddleware()])
         chat = sagas.chat(sagas.serve(sagas.wrap(agent, keep_open=timedelta(hours=1)), name="travel"))
@@ -90,7 +91,7 @@ async def test_a_saga_that_was_reset_is_behind_only_a_record_from_after_the_rese
 
     with Countermand(desk.book, name="reset", settings=settings) as sagas:
         client = await sagas.client()
-        graph = sagas.wrap(chain(book_and_ask, checkpointer=InMemorySaver()))
+        graph = sagas.wrap(chain(book_and_ask, checkpointer=InMemorySaver()), on_interrupt="hold")
         saga_id = (await graph.ainvoke(GO, THREAD)).report.id
         if not is_restored:
             # An operator resets a saga that has closed.

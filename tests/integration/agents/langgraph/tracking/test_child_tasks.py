@@ -48,7 +48,7 @@ def test_a_retry_runs_its_children_again_so_that_it_can_reject_their_results(
         interrupt("send it?")
         as_child(kind, lambda _: desk.book("stamp") and None)()
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     for given in (GO, YES):
         graph.invoke(given, THREAD)
 
@@ -78,7 +78,7 @@ def test_an_effect_that_only_a_retry_has_had_is_not_committed_unseen(sagas: Coun
             raise ConnectionError
         interrupt("done?")
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     with pytest.raises(SagaRolledBack):
         graph.invoke(YES, THREAD)
@@ -98,7 +98,7 @@ def test_a_resumed_node_that_skips_a_child_does_not_commit_its_effect(
         interrupt("a room too?")
         desk.book("room")
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     with pytest.raises(SagaRolledBack, match="repeated without that call"):
         graph.invoke(YES, THREAD)
@@ -187,7 +187,7 @@ def test_a_paused_subgraph_goes_on_in_a_retry_of_its_resumed_node(sagas: Counter
             raise outages.pop()
         trip.invoke(state)
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     outages.append(ConnectionError())
     graph.invoke(YES, THREAD)
@@ -235,7 +235,7 @@ def test_the_result_of_a_fallback_is_not_taken_for_that_of_the_next_child(
         interrupt("a hotel too?")
         run("hotel")
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     with pytest.raises(CountermandError, match="may take one for the other"):
         graph.invoke(YES, THREAD)
@@ -250,7 +250,8 @@ def test_a_retry_of_an_interrupt_repeats_no_effect(sagas: Countermand, desk: Des
     )
     retried = trip.with_retry(wait_exponential_jitter=False)
 
-    graph = sagas.wrap(chain(lambda state: retried.invoke(state), checkpointer=InMemorySaver()))  # noqa: PLW0108 - a node that calls it
+    outer = chain(lambda state: retried.invoke(state), checkpointer=InMemorySaver())  # noqa: PLW0108 - a node that calls it
+    graph = sagas.wrap(outer, on_interrupt="hold")
     result = graph.invoke(GO, THREAD)
     while asked := result.get("__interrupt__"):
         result = graph.invoke(Command(resume={each.id: "yes" for each in asked}), THREAD)
@@ -273,7 +274,7 @@ def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: C
         interrupt("a hotel too?")
         book("hotel").result()
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     graph.invoke(GO, THREAD)
     with pytest.raises(CountermandError, match="resumed, retried and resumed again"):  # noqa: PT012 - older releases ask once more
         while graph.invoke(YES, THREAD).get("__interrupt__"):

@@ -85,7 +85,7 @@ def test_a_failure_is_remembered_over_an_interrupt(sagas: Countermand, desk: Des
         interrupt("sure?")
 
     graph = chain(desk.agent("book:seat"), chain(fail, error_handler=_ignore), ask, checkpointer=InMemorySaver())
-    graph = sagas.wrap(graph)
+    graph = sagas.wrap(graph, on_interrupt="hold")
     with sagas.transaction():
         graph.invoke(GO, THREAD)
     with pytest.raises(SagaRolledBack), sagas.transaction():

@@ -25,12 +25,12 @@ BOOK_BOTH = ["book:flight", "book:hotel"]
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
 
 
-def by_command(agent: str, *, passes_history: bool = True, briefing: tuple[str, ...] = ()) -> BaseTool:
+def by_command(agent: str, *, passes_history: bool = True) -> BaseTool:
     @tool(f"transfer_to_{agent}", description="Hand over.")
     def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
         messages = runtime.state["messages"] if passes_history else runtime.state["messages"][-1:]
         done = ToolMessage("Transferred.", tool_call_id=runtime.tool_call_id)
-        return Command(graph=Command.PARENT, goto=agent, update={"messages": [*messages, done, *briefing]})
+        return Command(graph=Command.PARENT, goto=agent, update={"messages": [*messages, done]})
 
     return transfer
 
@@ -83,27 +83,19 @@ def test_a_run_does_not_commit_without_its_handoff_or_a_result(
     assert (desk.made[0], desk.booked) == ("flight", [])
 
 
-@pytest.mark.parametrize("hotel_duties", [BOOK_BOTH, ["book:hotel"]])
+@pytest.mark.parametrize(
+    ("hotel_duties", "booked"), [(BOOK_BOTH, ["flight", "flight", "hotel"]), (["book:hotel"], ["flight", "hotel"])]
+)
 def test_a_handoff_may_leave_out_a_result_that_the_model_has_read(
-    sagas: Countermand, desk: Desk, hotel_duties: list[str]
+    sagas: Countermand, desk: Desk, hotel_duties: list[str], booked: list[str]
 ) -> None:
+    """As in the plain graph, the next agent's equal call is another call."""
     model = Diligent(duties=BOOK_AND_TRANSFER, one_at_a_time=True)
     front = create_agent(model, [desk.book, by_command("hotels", passes_history=False)])
 
     sagas.wrap(team(desk, front, hotel_duties)).invoke(GO, THREAD)
 
-    assert desk.made == desk.booked == ["flight", "hotel"]
-
-
-def test_a_repeat_under_other_instructions_is_refused(sagas: Countermand, desk: Desk) -> None:
-    transfer = by_command("hotels", passes_history=False, briefing=("Finish the trip.",))
-    front = create_agent(Diligent(duties=BOOK_AND_TRANSFER, one_at_a_time=True), [desk.book, transfer])
-    builder: Any = StateGraph(MessagesState).add_node("front", front).add_edge(START, "front")
-
-    with pytest.raises(SagaRolledBack, match="has not passed on the result"):
-        sagas.wrap(builder.add_node("hotels", desk.agent("book:flight")).compile()).invoke(GO)
-
-    assert (desk.made, desk.booked) == (["flight"], [])
+    assert desk.made == desk.booked == booked
 
 
 def test_each_run_of_a_team_makes_its_own_calls(sagas: Countermand, desk: Desk) -> None:

@@ -163,7 +163,9 @@ def test_a_cut_answer_is_remembered_over_a_pause(sagas: Countermand, desk: Desk)
     def ask(_state: object) -> None:
         interrupt("Anything else?")
 
-    graph = sagas.wrap(chain(desk.agent("book:flight"), thinking(cut()), ask, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(
+        chain(desk.agent("book:flight"), thinking(cut()), ask, checkpointer=InMemorySaver()), on_interrupt="hold"
+    )
     graph.invoke(GO, THREAD)
 
     with pytest.raises(SagaRolledBack, match="length limit"):
