@@ -139,6 +139,7 @@ class StepCall:
         task.on_failure.append((enclosing_run, self._record.abandon))
         self._code = ToolRunner(transaction, invocation)
         self._reply = SagaReply()
+        self._repeats_residual = False
 
     def _describe(self, record: CallRecord, args: JsonObject, *, excused: bool) -> None:
         """Record what the log needs to judge the call without its tool, as in the process that resumes the run."""
@@ -404,6 +405,7 @@ class StepCall:
         record = self._record
         # An earlier saga of the thread may have made this very call, and failed to undo it.
         if refusal := transaction.residual_effects.why_not(self._tool.name, args):
+            self._repeats_residual = True
             raise PolicyRefused(REPEAT, refusal)
 
         # A call in the outbox is made only at the commit, so the saga can still be rolled back after queueing it.
@@ -619,13 +621,17 @@ class StepCall:
         if refusal_is_harmless or (not effects and alternatives is None):
             return ""
 
+        undone = ", ".join(effects) or "any call that you make next"
+        if self._repeats_residual:
+            # A correction would invite the very duplicate that was refused.
+            return f"\n\nWithout it, this will be undone: {undone}. Don't tell the user that it is done."
+
         if alternatives is None:
             arguments = "the same or corrected arguments"
         elif alternatives:
             arguments = f"the same arguments, apart from {', '.join(sorted(alternatives))},"
         else:
             arguments = "the same arguments"
-        undone = ", ".join(effects) or "any call that you make next"
         return (
             f"\n\nUnless a call of {record.tool} with {arguments} succeeds before you answer, everything in this "
             f"transaction will be undone: {undone}. In that case, don't tell the user that it is done."

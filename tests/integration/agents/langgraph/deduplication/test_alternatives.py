@@ -12,7 +12,8 @@ from tests.support.own_graphs import GO, Desk
 
 @pytest.mark.real_temporal
 @pytest.mark.parametrize("items", ["flight car hotel", "flight hotel car"])
-def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: Desk, items: str) -> None:
+def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, items: str) -> None:
+    desk = Desk(alternatives=[])
     with pytest.raises(SagaRolledBack, match="no cars left"):
         sagas.wrap(desk.agent(*(f"book:{item}" for item in items.split()))).invoke(GO)
 
@@ -71,8 +72,9 @@ def test_each_call_with_invalid_arguments_needs_a_valid_one(
     ],
 )
 def test_only_the_developer_reads_which_declaration_would_let_the_run_pass(
-    sagas: Countermand, desk: Desk, script: list[str], advice: str
+    sagas: Countermand, script: list[str], advice: str
 ) -> None:
+    desk = Desk(alternatives=[])
     with pytest.raises(SagaRolledBack) as raised:
         sagas.wrap(desk.agent(*script)).invoke(GO)
 

@@ -10,15 +10,15 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import InjectedState
-from langgraph.types import Command
+from langgraph.prebuilt import InjectedState, ToolNode
+from langgraph.types import Command, interrupt
 
 from countermand import (
     Call,
     Countermand,
     Money,
-    Policy,
     SagaReport,
     SagaRolledBack,
     ToolRefused,
@@ -26,7 +26,8 @@ from countermand import (
     irreversible,
     restorable,
 )
-from tests.support.own_graphs import GO, THREAD, Desk, Scripted, asks, says
+from countermand.tools import ToolDeclarationError
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, asks, chain, says
 
 
 def one_euro(_call: Call) -> Money:
@@ -40,17 +41,22 @@ def one_euro(_call: Call) -> Money:
         (["book:car", "book:car", "book:van", "book:room"], {}, ["room", "van"]),
         (["book:car", "book:van book:room"], {}, ["room", "van"]),
         (["book:car", "look:around", "book:van"], {}, ["van"]),
-        pytest.param(["book:room", "book:car", "book:van"], {}, [], id="an effect precedes the refusal"),
-        pytest.param(["book:room book:car", "book:van"], {}, [], id="an effect is in the refusal's message"),
-        pytest.param(["book:car", "insure:trip", "book:van"], {}, [], id="another write comes first"),
+        pytest.param(["book:room", "book:car", "book:van"], {}, ["room", "van"], id="an effect precedes the refusal"),
+        pytest.param(
+            ["book:room book:car", "book:van"], {}, ["room", "van"], id="an effect is in the refusal's message"
+        ),
+        pytest.param(["book:car", "insure:trip", "book:van"], {}, ["van"], id="another write comes first"),
         pytest.param(["book:car book:van"], {}, [], id="the model has not read the refusal"),
         pytest.param(["book:car book:car", "book:van"], {}, [], id="one call for two refusals"),
-        pytest.param(["book:car", "book:van"], {"price": one_euro}, [], id="a price"),
+        pytest.param(["book:car book:car", "book:van", "book:bus"], {}, ["bus", "van"], id="one call for each"),
+        pytest.param(["book:room", "book:car", "insure:trip"], {}, [], id="another tool"),
+        pytest.param(["book:room", "book:car"], {"optional": True}, ["room"], id="an optional tool"),
+        pytest.param(["book:room", "book:"], {"optional": True}, ["room"], id="its invalid arguments"),
         pytest.param(["book:car", "book:van"], {"alternatives": ()}, [], id="declared as strict"),
         (["book:room", "book:car", "book:van"], {"alternatives": ["what"], "price": one_euro}, ["room", "van"]),
     ],
 )
-def test_the_first_write_corrects_a_refusal_that_its_model_has_read(
+def test_a_later_success_resolves_a_refusal_that_its_model_has_read(
     sagas: Countermand, script: list[str], options: dict[str, Any], booked: list[str]
 ) -> None:
     desk = Desk(**options)
@@ -69,14 +75,99 @@ def test_the_first_write_corrects_a_refusal_that_its_model_has_read(
     assert desk.booked == booked
 
 
-def test_an_irreversible_call_corrects_nothing(sagas: Countermand, desk: Desk) -> None:
+def test_a_tool_with_a_price_has_to_state_its_alternatives() -> None:
+    with pytest.raises(ToolDeclarationError, match=r"has a price.*alternatives=\[\]"):
+        Desk(price=one_euro)
+
+
+@pytest.mark.parametrize(("script", "booked"), [(["book:car", "book:van"], ["van"]), (["book:car book:van"], [])])
+def test_an_entrypoint_that_runs_the_agents_loop_takes_a_correction(
+    sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
+) -> None:
+    @task
+    def call_tool(call: Any) -> Any:
+        return desk.book.invoke(call)
+
+    @entrypoint()
+    def agent(history: list[Any]) -> None:
+        while (response := Scripted(script=script).invoke(history)).tool_calls:
+            history += [response, *(call_tool(call).result() for call in response.tool_calls)]
+
+    with suppress(SagaRolledBack):
+        sagas.wrap(agent).invoke(["go"])
+
+    assert desk.booked == booked
+
+
+def test_two_agents_may_make_equal_calls(sagas: Countermand, desk: Desk) -> None:
+    def ask_both(state: MessagesState) -> None:
+        for part in ("flight", "hotel"):
+            desk.agent(f"book:{part}", "book:taxi").invoke(state)
+
+    sagas.wrap(chain(ask_both)).invoke(GO)
+
+    assert desk.booked == ["flight", "hotel", "taxi", "taxi"]
+
+
+@pytest.mark.parametrize("reviewer", ["middleware", "node"])
+def test_a_reviewer_may_choose_another_tool(sagas: Countermand, desk: Desk, reviewer: str) -> None:
+    @compensable(undo=lambda call: desk.cancel(call.result))
+    def rent(what: str) -> object:
+        return desk.reserve(what)
+
+    def review(state: MessagesState) -> Any:
+        interrupt("Book it?")
+        return {"messages": asks("rent", what="van").model_copy(update={"id": state["messages"][-1].id})}
+
+    if reviewer == "middleware":
+        middleware = [HumanInTheLoopMiddleware[Any, Any, Any]({"book": True})]
+        graph = desk.agent("book:taxi", tools=[rent], middleware=middleware, checkpointer=InMemorySaver())
+    else:
+        tools = ToolNode([desk.book, rent])
+        graph = chain(lambda _: {"messages": asks("book", what="taxi")}, review, tools, checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph)
+    edit = {"type": "edit", "edited_action": {"name": "rent", "args": {"what": "van"}}}
+
+    agent.invoke(GO, THREAD)
+    agent.invoke(Command(resume={"decisions": [edit]}), THREAD)
+
+    assert desk.booked == ["van"]
+
+
+@pytest.mark.parametrize(("mode", "optional"), [("on_error", False), ("on_refusal", True)])
+def test_a_tools_bug_ends_the_run_where_a_refusal_would_not(
+    sagas: Countermand, desk: Desk, mode: Any, *, optional: bool
+) -> None:
+    @compensable(undo=lambda _: None, undo_by="fenced_key", idempotent=True, max_attempts=1, optional=optional)
+    def insure(what: str) -> None:
+        raise KeyError(what)
+
+    with pytest.raises(KeyError):
+        sagas.wrap(desk.agent("book:room", "insure:room", tools=[insure]), rollback=mode).invoke(GO)
+
+    assert desk.booked == []
+
+
+def test_an_irreversible_call_does_not_need_an_optional_sibling(sagas: Countermand) -> None:
+    desk = Desk(optional=True)
+
+    @irreversible(approval="never")
+    def send(what: str) -> object:
+        return desk.reserve(what)
+
+    sagas.wrap(desk.agent("book:car send:ticket", tools=[send])).invoke(GO)
+
+    assert desk.booked == ["ticket"]
+
+
+def test_an_irreversible_call_can_be_a_correction(sagas: Countermand, desk: Desk) -> None:
     @irreversible(approval="never")
     def send(what: str) -> object:
         return desk.reserve(what)
 
     sagas.wrap(create_agent(Scripted(script=["send:car", "send:van"]), [send])).invoke(GO)
 
-    assert desk.made == []
+    assert desk.made == ["van"]
 
 
 def test_a_hand_written_tool_node_takes_a_correction(sagas: Countermand, desk: Desk) -> None:
@@ -114,54 +205,26 @@ def test_the_report_and_the_check_list_a_replacement(sagas: Countermand, desk: D
     assert checked[0].replacements == sagas.report(report.id).replacements == report.replacements
 
 
+@pytest.mark.parametrize("field", ["reservation_id", "code"])
 @pytest.mark.parametrize(
-    ("field", "options"),
-    [
-        ("reservation_id", {}),
-        ("id", {}),
-        ("reservation", {"ids": {"reservation": "reservation"}}),
-    ],
+    ("alternatives", "second", "expected"), [(["at"], "R1", ["R1"]), (["at"], "R2", []), (None, "R2", ["R2"])]
 )
-@pytest.mark.parametrize(("second", "is_kept"), [("R1", True), ("#r-1", True), ("R2", False), ("-R1", False)])
-def test_a_change_to_another_reservation_is_no_correction(
-    sagas: Countermand, field: str, options: dict[str, Any], second: str, *, is_kept: bool
+def test_only_alternatives_keep_a_correction_to_its_object(
+    sagas: Countermand, field: str, alternatives: list[str] | None, second: str, expected: list[str]
 ) -> None:
     moved: list[str] = []
 
-    @compensable(undo=lambda _: moved.clear(), **options)
-    def move(at: str, reservation_id: str = "", id: str = "", reservation: str = "") -> None:  # noqa: A002
+    @compensable(undo=lambda _: moved.clear(), alternatives=alternatives)
+    def move(at: str, reservation_id: str = "", code: str = "") -> None:
         if at == "7pm":
             raise ToolRefused("use HH:MM")
-        moved.append(reservation_id or id or reservation)
+        moved.append(reservation_id or code)
 
     model = says(asks("move", at="7pm", **{field: "R1"}), asks("move", at="19:00", **{field: second}), "Done.")
-    with suppress(SagaRolledBack):
-        sagas.wrap(create_agent(model, [move]), policy=Policy(check_ownership=False)).invoke(GO)
+    result = sagas.wrap(create_agent(model, [move]), on_rollback="return").invoke(GO)
 
-    assert moved == ([second] if is_kept else [])
-
-
-@pytest.mark.parametrize(("second", "expected"), [("1A", {"1A": "Ada", "2B": ""}), ("2B", {"1A": "", "2B": ""})])
-def test_an_update_of_another_object_is_no_correction(
-    sagas: Countermand, second: str, expected: dict[str, str]
-) -> None:
-    seats = {"1A": {"name": ""}, "2B": {"name": ""}}
-
-    @restorable(
-        read=lambda call: seats[call.args["seat"]],
-        write=lambda call: seats[call.args["seat"]].update(call.value),
-        locks="seat:{args.seat}",
-    )
-    def assign(seat: str, name: str) -> None:
-        if name.islower():
-            raise ToolRefused("capitalize the name")
-        seats[seat]["name"] = name
-
-    model = says(asks("assign", seat="1A", name="ada"), asks("assign", seat=second, name="Ada"), "Done.")
-    with suppress(SagaRolledBack):
-        sagas.wrap(create_agent(model, [assign])).invoke(GO)
-
-    assert {seat: fields["name"] for seat, fields in seats.items()} == expected
+    assert moved == expected
+    assert ("the same arguments, apart from at," in result["messages"][2].text) == bool(alternatives)
 
 
 def test_the_name_of_an_object_that_does_not_exist_can_be_corrected(sagas: Countermand) -> None:
@@ -214,7 +277,7 @@ def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
         made.append("order")
         return {"order_id": "o-17"}
 
-    @compensable(undo=lambda _: made.remove("payment"), price=one_euro, ids={"order_id": "order"})
+    @compensable(undo=lambda _: made.remove("payment"), price=one_euro, alternatives=[], ids={"order_id": "order"})
     def pay(order_id: str) -> None:
         made.append(f"payment of {order_id}")
 
@@ -223,7 +286,7 @@ def test_a_mistyped_id_is_corrected_after_an_effect(sagas: Countermand) -> None:
 
     report = sagas.report(result)
     assert made == ["order", "payment of o-17"]
-    assert "Unless a call of pay with valid arguments succeeds" in result["messages"][4].text
+    assert "Unless a call of pay with the same or corrected arguments succeeds" in result["messages"][4].text
     assert report is not None
     assert [replacement.refused for replacement in report.replacements] == ["pay(order_id='o-1')"]
 

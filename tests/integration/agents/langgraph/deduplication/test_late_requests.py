@@ -4,11 +4,12 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 from langchain_core.messages import HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
-from tests.support.own_graphs import GO, THREAD, Desk
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient
 
 
 def behind_gateway(sent: list[str]) -> Any:
@@ -47,3 +48,16 @@ def test_a_thread_learns_of_the_watch_and_does_not_repeat_a_call_without_a_key(s
     assert "Not final yet" in notice
     assert "still watching for a late request until" in notice
     assert sent == ["printer"]
+
+
+def test_after_a_call_in_doubt_only_an_equal_call_is_refused(sagas: Countermand, desk: Desk) -> None:
+    graph = create_agent(Obedient(script=[]), [desk.book], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, on_rollback="return")
+
+    agent.invoke({"messages": [HumanMessage("book:lost")]}, THREAD)
+    agent.invoke({"messages": [HumanMessage("book:room")]}, THREAD)
+    *_, refusal, answer = agent.invoke({"messages": [HumanMessage("book:lost")]}, THREAD)["messages"]
+
+    assert desk.booked == ["room"]
+    assert "may still be in effect" in refusal.text
+    assert answer.text == "Done."

@@ -38,7 +38,7 @@ def test_a_node_that_is_resumed_repeats_no_effect(sagas: Countermand, desk: Desk
         interrupt("more?")
         desk.book("seat")
 
-    graph = sagas.wrap(chain(chain(node) if nested else node, checkpointer=InMemorySaver()))
+    graph = sagas.wrap(chain(chain(node) if nested else node, checkpointer=InMemorySaver()), on_interrupt="hold")
     with sagas.transaction() as first:
         graph.invoke(GO, THREAD)
     if between != "nothing":
@@ -55,7 +55,9 @@ def test_a_node_that_is_resumed_repeats_no_effect(sagas: Countermand, desk: Desk
 
 async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Countermand, desk: Desk) -> None:
     async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
-        agent = sagas.wrap(desk.agent("book:seat", "ask:ok", "book:car", tools=[ask], checkpointer=saver))
+        agent = sagas.wrap(
+            desk.agent("book:seat", "ask:ok", "book:car", tools=[ask], checkpointer=saver), on_interrupt="hold"
+        )
         stream = agent.astream(GO, THREAD, stream_mode="updates")
         while "__interrupt__" not in await anext(stream):
             pass
@@ -116,7 +118,7 @@ def test_a_block_in_a_node_is_resumed_and_retried(sagas: Countermand, desk: Desk
         if next(attempts) == 0:
             raise ConnectionError
 
-    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE), on_interrupt="hold")
     for given in (GO, YES):
         graph.invoke(given, THREAD)
 
@@ -134,11 +136,11 @@ def test_an_error_can_be_copied_as_a_checkpointer_or_a_task_queue_does(sagas: Co
 
 def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, desk: Desk) -> None:
     options: dict[str, Any] = {"tools": [ask], "checkpointer": InMemorySaver()}
-    agent = sagas.wrap(desk.agent("book:seat", "ask:ok book:meal", "book:room", **options))
+    agent = sagas.wrap(desk.agent("book:seat", "ask:ok book:meal", "book:room", **options), on_interrupt="hold")
     agent.invoke(GO, THREAD)
     older = agent.get_state(THREAD).config
 
-    messages = sagas.wrap(desk.agent("book:bike", **options)).invoke(GO, THREAD)["messages"]
+    messages = sagas.wrap(desk.agent("book:bike", **options), on_interrupt="hold").invoke(GO, THREAD)["messages"]
     with pytest.raises(SagaRolledBack, match="new input"):
         agent.invoke(YES, older)
 
@@ -167,7 +169,9 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
 
     soon = timedelta(seconds=2)
     async with Countermand(name="impatient", lease=soon, resume_within=soon, settings=sagas.settings) as impatient:
-        agent = impatient.wrap(desk.agent("book:seat", "ask:ok", tools=[ask], checkpointer=InMemorySaver()))
+        agent = impatient.wrap(
+            desk.agent("book:seat", "ask:ok", tools=[ask], checkpointer=InMemorySaver()), on_interrupt="hold"
+        )
         unread = agent.astream(GO, {"configurable": {"thread_id": "2"}})
         while not desk.made:
             await anext(unread)
