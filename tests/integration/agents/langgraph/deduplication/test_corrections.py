@@ -138,9 +138,9 @@ def test_a_reviewer_may_choose_another_tool(sagas: Countermand, desk: Desk, revi
 def test_a_tools_bug_ends_the_run_where_a_refusal_would_not(
     sagas: Countermand, desk: Desk, mode: Any, *, optional: bool
 ) -> None:
-    @compensable(undo=lambda _: None, undo_by="fenced_key", idempotent=True, max_attempts=1, optional=optional)
-    def insure(what: str) -> None:
-        raise KeyError(what)
+    @compensable(undo=lambda _: None, undo_by="fenced_key", max_attempts=1, optional=optional)
+    def insure(what: str, idempotency_key: str) -> None:
+        raise KeyError(what, idempotency_key)
 
     with pytest.raises(KeyError):
         sagas.wrap(desk.agent("book:room", "insure:room", tools=[insure]), rollback=mode).invoke(GO)
