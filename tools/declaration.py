@@ -204,6 +204,10 @@ def _with_probe(tool: ToolSpec, function: Callback, probe_by: ProbeBy, classifie
     """Attach a user's function that looks up a call at its provider."""
     if probe_by in {"locks", "quantity"} and not tool.locks:
         raise ToolDeclarationError(f"tool {tool.name!r}: probe_by={probe_by!r} needs locks= too")
+    if probe_by == "locks" and len(tool.locks) > 1:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: probe_by='locks' needs one lock, with exactly the values that its probe looks for"
+        )
     run = classifier.callback("probe", function)
 
     async def probe(step: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:

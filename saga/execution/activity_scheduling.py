@@ -369,6 +369,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         snapshot=given.snapshot,
         left_out=given.left_out,
         check=step.undo.recheck,
+        before_resend=step.forward.outcome is None,
     )
 
 

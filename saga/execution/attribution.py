@@ -28,7 +28,8 @@ from countermand.saga.model.activity_inputs import ProbeOutput
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.default_timeouts import RETRY_ACTIVITY, timeout_past_pivot
 from countermand.saga.model.lock_names import declared_locks
-from countermand.saga.model.types import JsonObject, ProbeAnswer, ProbeBaseline
+from countermand.saga.model.reports import CauseKind
+from countermand.saga.model.types import CallOutcome, JsonObject, ProbeAnswer, ProbeBaseline
 from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.pipeline.attempts import LateResult
 
@@ -99,6 +100,11 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
     probed = await _probe_once(step)
     if may_be_doubled:
         probed = await _report_second_effect(step, result, probed)
+        if probed.answer is ProbeAnswer.INCOMPLETE:
+            # Say a provider has replayed its response for the part that was undone.
+            step.fail(CallOutcome.UNKNOWN, CauseKind.UNKNOWN, "it was resent, and its probe still finds only a part")
+            step.forward.record_partial_effect()
+            return False
     is_visible = probed.answer is ProbeAnswer.LANDED
     if baseline is not None:
         has_id = is_visible and bool(probed.matches)
@@ -109,7 +115,7 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
 
 async def _report_second_effect(step: SagaStep, result: JsonObject, probed: ProbeOutput) -> ProbeOutput:
     """Treat a second effect like the late result of the attempt before the resend. Returns the latest probe."""
-    if probed.result is None or is_other_result(probed.result, result):
+    if probed.answer is not ProbeAnswer.LANDED or probed.result is None or is_other_result(probed.result, result):
         # The probe has failed, or may not show the effect of the resend yet.
         with suppress(asyncio.CancelledError):
             await workflow.sleep(step.tool.visible_within, summary=f"has step {step.no} landed twice?")

@@ -125,6 +125,7 @@ class ForwardRecovery:
         self._attempts = 0
         self._unrecognized_errors = 0
         self._may_be_in_progress = False
+        self._has_undone_part = False
         self._missed_heartbeats = 0
         self._pauses = 0
         # When the deadline began to count, and the client's request for which it counts.
@@ -364,12 +365,16 @@ class ForwardRecovery:
             return decide(await self._gather_evidence()) is RecoveryAction.RESEND
         if evidence.may_have_effect and not evidence.has_key:
             self._step.count_resend()
+        if self._has_undone_part:
+            self._has_undone_part = False
+            self._step.count_undone_part()
         return True
 
     async def _undo_part(self) -> bool:
         """Undo the part of the effect that the probe finds, and return whether the recovery can continue."""
         step = self._step
         step.forward.record_partial_effect()
+        self._has_undone_part = True
         try:
             await undo_step(self._ledger, step)
             await await_undo(self._ledger, step)

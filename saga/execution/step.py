@@ -166,9 +166,9 @@ class SagaStep:
         response to the old key. After an undo that had its effect, another key could refund twice.
         """
         suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
-        if self.forward.outcome is None:
-            # This undo removes a partial effect before a resend, whose own effect may need an undo too.
-            suffix += f":part:{self.call.attempt}"
+        if self.call.undone_parts:
+            # The call was resent after the undo of a part, so this undo is for another effect.
+            suffix += f":resend:{self.call.undone_parts}"
         if self.undo.reverted_at:
             suffix += f":{self.undo.reverted_at.isoformat()}"
         return undo_key_of(self.call.step_key, suffix)
@@ -361,9 +361,12 @@ class SagaStep:
         """Record what tells the call's effect from equal ones. The next activity's input makes this durable."""
         self.call = self.call.model_copy(update={"baseline": baseline})
 
+    def count_undone_part(self) -> None:
+        """Record that the next attempt follows the undo of a part, so that its inner calls and undo get new keys."""
+        self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
+
     def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
-        self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
         self.undo = UndoState()
         self.stop_polling()
 

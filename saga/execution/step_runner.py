@@ -47,12 +47,15 @@ class StepRunner:
     def __init__(self, ledger: SagaLedger) -> None:
         self._ledger = ledger
         self._in_flight = InFlightBytesLimiter()
+        # The steps whose turn at their locks has begun, and has not ended.
+        self._at_locks: list[SagaStep] = []
 
     async def run(self, step: SagaStep) -> None:
         """Run a step to its outcome. Never raises: the outcome is in the ledger."""
         has_turn = await self._wait_for_turn(step)
         if has_turn and await self._may_run(step):
             await self._call(step)
+        self._at_locks = [other for other in self._at_locks if other is not step]
         self._ledger.journal.record_outcome(step)
         if step.leaves_no_effect:
             self._ledger.locks.release([step])
@@ -90,10 +93,9 @@ class StepRunner:
             step.refuse(f"not run: it needs more than {MAX_LOCKS} locks: divide it into several calls")
             return False
 
-        ahead = self._steps_ahead_at_locks(step)
         with step.scheduling.awaiting_locks():
             try:
-                await workflow.wait_condition(lambda: all(other.forward.outcome for other in ahead))
+                await self._take_turn_at_locks(step)
                 await self._ledger.locks.acquire(
                     [step], self._ledger.options.lock_timeout, used=step.client_options.waited_for_locks
                 )
@@ -112,18 +114,24 @@ class StepRunner:
                     step.cancel_before_call()
         return step.forward.outcome is None
 
-    def _steps_ahead_at_locks(self, step: SagaStep) -> list[SagaStep]:
-        """The earlier steps of this saga that have a lock in common with ``step``.
+    async def _take_turn_at_locks(self, step: SagaStep) -> None:
+        """Wait for the steps of this saga that have a lock in common with ``step``. A lock keeps only other sagas out.
 
-        A lock only keeps other sagas out, so the steps of one saga have to take turns themselves. An irreversible
-        step is left out, because it waits for its siblings, and so for ``step``.
+        A turn includes the step's recovery, and its undo if it fails alone. Steps go in order, except that an
+        irreversible one first waits for its siblings, which may include ``step``.
         """
-        ahead: list[SagaStep] = []
-        for other in self._ledger.steps[: step.no - 1]:
-            shares_a_lock = not set(other.call.locks).isdisjoint(step.call.locks)
-            if other.scheduling.task and shares_a_lock and not other.irreversible:
-                ahead.append(other)
-        return ahead
+        earlier = self._ledger.steps[: step.no - 1]
+        ahead = [other for other in earlier if other.scheduling.task and not other.irreversible]
+        locks = set(step.call.locks)
+
+        def is_free() -> bool:
+            unfinished = [other for other in ahead if other.forward.outcome is None]
+            return all(locks.isdisjoint(other.call.locks) for other in (*unfinished, *self._at_locks))
+
+        # Another step may take its turn between the wake-up and this task.
+        while not is_free():
+            await workflow.wait_condition(is_free)
+        self._at_locks.append(step)
 
     async def _may_run(self, step: SagaStep) -> bool:
         """Make the last checks, and wait for room to send the call. On failure, record why and return False."""

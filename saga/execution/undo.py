@@ -385,12 +385,15 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
     has_object = step.forward.snapshot is not None
     is_creation = not step.tool.is_restorable
     for other in steps:
-        if other.no <= step.no or not (other.awaits_recheck or other.is_being_rechecked):
+        if other.no <= step.no:
             continue
+        may_change = other.awaits_recheck or other.is_being_rechecked
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
         may_share_object = has_object and other.tool.is_restorable and (is_creation or shares_a_lock)
         shares_quantity = other.tool.probe_by == "quantity" and shares_a_lock
-        if may_share_object or shares_quantity:
+        # Only the amount shows whether that step has landed, so even an independent undo must leave it alone.
+        is_undecided = other.forward.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt
+        if (may_share_object and may_change) or (shares_quantity and (may_change or is_undecided)):
             return other
     return None
 

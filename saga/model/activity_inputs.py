@@ -171,7 +171,8 @@ class UndoRecheck(FrozenModel):
 class UndoInput(FrozenModel):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
-    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories.
+    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. In a history,
+    ``before_resend`` tells the undo of a partial effect from a rollback's, which may have the same key.
     """
 
     tool: str
@@ -181,6 +182,7 @@ class UndoInput(FrozenModel):
     snapshot: OptionalSnapshot = None
     left_out: OptionalPayloadRef = None
     check: UndoRecheck | None = Field(default=None, exclude_if=lambda check: check is None)
+    before_resend: bool = Field(default=False, exclude_if=not_)
 
     @property
     def is_last_recheck(self) -> bool:

@@ -25,7 +25,6 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
-from countermand.saga.model.idempotency_keys import undo_key_of
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import CauseKind, CompensationStatus, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
@@ -119,7 +118,6 @@ class _Reader:
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._with_known_part: set[int] = set()
-        self._keys_of_parts: set[str] = set()
         self._continued: set[int] = set()
         self._with_stray_attempt: set[int] = set()
         self._resent_for_undo: set[int] = set()
@@ -171,7 +169,6 @@ class _Reader:
             note(given.call.step_no - 1)
             if given.call.for_undo:
                 self._resent_for_undo.add(given.call.step_no - 1)
-            self._keys_of_parts.add(undo_key_of(given.call.step_key, f":part:{given.call.attempt}"))
         if event.event_id in self._continued:
             self._continue_call(event)
         else:
@@ -235,7 +232,7 @@ class _Reader:
     def _undoes_part(self, no: int, undo: UndoInput) -> bool:
         """Whether an undo removes only the part of an effect that the call has named, or that precedes a resend."""
         has_result = undo.result is not None or bool(undo.left_out and undo.left_out.result)
-        return (has_result and no in self._with_known_part) or undo.call.key in self._keys_of_parts
+        return (has_result and no in self._with_known_part) or undo.before_resend
 
     async def _close(self, event: HistoryEvent) -> None:
         what, no = self._activities.get(scheduled_event_id(event), ("", 0))

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import httpx
 import pytest
 from langchain.agents import create_agent
+from langgraph.func import entrypoint, task
 
 from countermand import (
     Call,
@@ -24,6 +25,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     StepContext,
+    ToolRefused,
     compensable,
     irreversible,
 )
@@ -227,6 +229,47 @@ def test_a_quantity_needs_a_lock() -> None:
         Shop().tool(probe_by="quantity")
 
 
+def test_a_probe_by_locks_has_only_one() -> None:
+    with pytest.raises(ToolDeclarationError, match="needs one lock"):
+        Shop().tool(probe_by="locks", locks=["user:{principal.user}", "item:{args.what}"])
+
+
+def test_a_siblings_change_of_a_quantity_is_not_taken_for_a_lost_payout(sagas: Countermand) -> None:
+    moves: list[int] = []
+    is_sent = threading.Event()
+    lock = uuid.uuid4().hex
+
+    @irreversible(
+        approval="never",
+        probe=lambda _: Quantity(sum(moves), "paid"),
+        probe_by="quantity",
+        locks=lock,
+        lands_within=timedelta(seconds=2),
+        visible_within=SOON,
+    )
+    def pay_out() -> str:
+        if not is_sent.is_set():
+            is_sent.set()
+            raise TimeoutError
+        moves.append(-5)
+        return "paid"
+
+    @compensable(undo=lambda _: moves.remove(1), locks=lock)
+    def top_up() -> None:
+        moves.append(1)
+
+    @entrypoint()
+    def both(_request: object) -> None:
+        payout = task(lambda: pay_out.invoke({}))()
+        is_sent.wait()
+        top_up()
+        payout.result()
+
+    sagas.wrap(both).invoke(GO)
+
+    assert moves == [-5, 1]
+
+
 async def test_the_undo_of_an_addition_does_not_pass_for_a_late_one(sagas: Countermand) -> None:
     items: set[str] = set()
     cart = uuid.uuid4().hex
@@ -348,6 +391,43 @@ def test_a_half_landed_bulk_write_has_each_row_once(sagas: Countermand, resumes:
     report = run(sagas, guest_list(rows, resumes=resumes, **PROMPT), "abc")
 
     assert (report.state, rows) == ("committed", ["a", "b", "c"])
+
+
+def test_a_resend_that_is_still_incomplete_does_not_commit(sagas: Countermand) -> None:
+    booked: set[str] = set()
+
+    @compensable(
+        undo=lambda _: booked.clear(), probe=lambda _: bool(booked) and ProbeResult(ProbeAnswer.INCOMPLETE), **PROMPT
+    )
+    def trip(what: str, step: StepContext) -> None:
+        """Book a flight, whose airline ignores a resend, and then a hotel."""
+        if step.attempt == 1:
+            booked.add("flight")
+            raise TimeoutError(what)
+        booked.add("hotel")
+
+    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("compensated", set())
+
+
+def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) -> None:
+    booked: set[str] = set()
+    refunds: list[str] = []
+
+    def refund_and_cancel(call: Call) -> None:
+        refunds.append(call.undo_key)
+        if len(refunds) == 1:
+            raise ToolRefused("the airline is closed")
+        booked.clear()
+
+    @compensable(undo=refund_and_cancel, probe=lambda _: bool(booked) and ProbeResult(ProbeAnswer.INCOMPLETE), **PROMPT)
+    def trip(what: str) -> None:
+        """Book a flight, and then a hotel."""
+        booked.add("flight")
+        raise TimeoutError(what)
+
+    run(sagas, trip, uuid.uuid4().hex)
+
+    assert (booked, len(set(refunds))) == (set(), 1)
 
 
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:
