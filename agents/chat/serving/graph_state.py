@@ -53,8 +53,9 @@ def servable(graph: AnyGraph, begin: TransactionFactory) -> ChatGraph:
     # was never wrapped gets the default options, and belongs to no application.
     wrapping = wrapping_of(graph) or WrapArguments(None, begin, TransactionOptions())
     for name in wrapping.options.explicitly_set():
-        # The new graph has another result, and other nodes, than those that the option is about.
-        if NESTING[name] is OptionNestingRule.OUTERMOST_GRAPH:
+        # The new graph has another result, and other nodes, than those that the option is about. But the error of an
+        # undeclared pause names its path in the new graph.
+        if NESTING[name] is OptionNestingRule.OUTERMOST_GRAPH and name != "on_interrupt":
             raise CountermandError(f"a served entrypoint can't have {name}=: omit it, or serve a StateGraph")
     return wrap(chat_graph, wrapping)
 

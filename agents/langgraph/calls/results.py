@@ -15,7 +15,7 @@ from langchain_core.tools import ToolException
 
 from countermand.agents.langgraph.calls.tool_runner import ToolAttemptResult
 from countermand.agents.langgraph.internals import is_pause
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, ToolRefused, ToolUnavailable
 from countermand.saga.model.exception_formatting import without_detail
 from countermand.saga.model.lock_names import ALREADY_DONE
 from countermand.saga.model.masking import masked_refusal
@@ -84,7 +84,8 @@ def refusal(invocation: ToolInvocation, attempt: ToolAttemptResult, error: str, 
 def _is_left_to_graph(invocation: ToolInvocation, attempt: ToolAttemptResult) -> bool:
     """Whether a tool's exception or interrupt reaches its graph, as without us. Only a declaration prevents that."""
     meaning = attempt.meaning
-    if attempt.raised is None or isinstance(attempt.raised, ToolUnavailable) or isinstance(meaning, ToolRefused):
+    is_refusal = isinstance(meaning, ToolRefused | PartlyDone) and not isinstance(meaning, AtLeastPartlyDone)
+    if attempt.raised is None or isinstance(attempt.raised, ToolUnavailable) or is_refusal:
         return False
     is_outage = isinstance(meaning, ToolUnavailable) and meaning.kind.is_transient
     return not (is_outage and invocation.tool.declaration.optional)

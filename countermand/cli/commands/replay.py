@@ -103,7 +103,8 @@ async def _bundle_of(sagas: Countermand, saga_id: str, graph: str) -> ReplayBund
         if not runs.inputs or runs.inputs[0].state is None:
             raise CommandError(
                 f"the start of {saga_id} is not recorded: set COUNTERMAND_RECORD_RUNS=1 where the graph runs. That "
-                "records the later runs of wrapped graphs, unless they are inside a transaction() or their process dies"
+                "records the later runs of wrapped graphs, unless they are inside a transaction() or their process "
+                "dies. A saga that begins with the answer to a pause that has committed can't be replayed"
             )
         return await make_bundle(client, saga_id, runs, graph)
 

@@ -189,16 +189,22 @@ def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand)
     assert (held, released, chat.notices) == (["Rome", "Pisa"], [], "")
 
 
-@pytest.mark.parametrize("on_fork", ["tell", "undo"])
-def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand, on_fork: str) -> None:
-    chat = chat_of(sagas, on_fork=on_fork)
+def test_a_fork_that_undoes_nothing_asks_for_no_approval(sagas: Countermand) -> None:
+    chat = chat_of(sagas)
+    chat.say("keep:Rome postcard:Rome")
+    assert "__interrupt__" not in chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")
+    assert (mailed, "Rome" in held, "postcard(what='Rome')" in chat.notices) == (["Rome", "Paris"], True, True)
+
+
+def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand) -> None:
+    chat = chat_of(sagas, on_fork="undo")
     chat.say("keep:Rome postcard:Rome")
     (question,) = chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")["__interrupt__"]
     assert (mailed, "postcard(what='Rome')" in chat.notices) == (["Rome"], True)
     assert "remains in effect" in question.value["action_requests"][0]["description"]
     chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), chat.thread)
     chat.say("postcard:again")
-    assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], on_fork == "tell")
+    assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], False)
 
 
 def test_an_answer_that_is_sent_again_is_no_fork(sagas: Countermand) -> None:

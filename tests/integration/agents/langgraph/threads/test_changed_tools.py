@@ -70,10 +70,10 @@ class Shop:
         tool: Any = compensable(undo=refund, formerly=formerly)(pay)
         return tool
 
-    def first_release(self, policy: Policy, *answers: AIMessage, **options: Any) -> Any:
+    def first_release(self, policy: Policy, *answers: AIMessage, on_interrupt: Any = None, **options: Any) -> Any:
         tools = [self.desk.book, self.payment_tool(self.old)]
         agent = create_agent(says(*answers), tools, checkpointer=self.saver, **options)
-        return self.sagas.wrap(agent, policy=policy)
+        return self.sagas.wrap(agent, policy=policy, on_interrupt=on_interrupt)
 
     def second_release(self, policy: Policy, *answers: AIMessage, is_renamed: bool = True) -> Any:
         # A new process would not know the old tool.
@@ -420,7 +420,8 @@ def test_a_call_that_was_made_under_the_former_name_is_claimed_under_the_new_one
         interrupt("Was that all?")
         return answer
 
-    shop.first_release(Policy(), asks(shop.old, what="fare"), middleware=[ask_afterwards]).invoke(GO, THREAD)
+    first = shop.first_release(Policy(), asks(shop.old, what="fare"), on_interrupt="hold", middleware=[ask_afterwards])
+    first.invoke(GO, THREAD)
 
     shop.second_release(Policy(), asks(shop.new, what="fare")).invoke(Command(resume="Yes."), THREAD)
 

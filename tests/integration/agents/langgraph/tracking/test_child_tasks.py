@@ -283,12 +283,9 @@ def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: C
     assert (desk.made, desk.booked) == (["flight"], [])
 
 
-@pytest.mark.parametrize(
-    ("how", "made", "booked"),
-    [("own loop", ["seat"], []), ("with_retry", ["seat"], ["seat"]), ("other words", ["seat"] * 2, ["seat"] * 2)],
-)
-def test_a_subagent_that_gets_the_same_job_twice_has_its_effect_once(
-    sagas: Countermand, desk: Desk, how: str, made: list[str], booked: list[str]
+@pytest.mark.parametrize(("how", "booked"), [("own loop", ["seat", "seat"]), ("with_retry", ["seat"])])
+def test_a_subagent_that_gets_the_same_job_twice_books_twice_unless_it_is_retried(
+    sagas: Countermand, desk: Desk, how: str, booked: list[str]
 ) -> None:
     agent = desk.agent("book:seat")
     rejections = [ValueError("its answer is not JSON")]
@@ -304,9 +301,8 @@ def test_a_subagent_that_gets_the_same_job_twice_has_its_effect_once(
             return
         with suppress(ValueError):
             delegate("a seat")
-        delegate("a seat" if how == "own loop" else "a seat for Bob")
+        delegate("a seat")
 
-    with suppress(SagaRolledBack):
-        sagas.wrap(chain(node)).invoke(GO)
+    sagas.wrap(chain(node)).invoke(GO)
 
-    assert (desk.made, desk.booked) == (made, booked)
+    assert desk.made == desk.booked == booked

@@ -225,9 +225,10 @@ def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, 
     def ask(_state: object) -> None:
         interrupt("sure?")
 
-    graph, yes = chain(desk.agent("book:seat"), ask, checkpointer=InMemorySaver()), Command(resume="yes")
-    _run(sagas, graph)
-    report = sagas.report(sagas.wrap(graph).invoke(yes, THREAD))
+    graph = sagas.wrap(chain(desk.agent("book:seat"), ask, checkpointer=InMemorySaver()), on_interrupt="hold")
+    with sagas.transaction():
+        graph.invoke(GO, THREAD)
+    report = sagas.report(graph.invoke(Command(resume="yes"), THREAD))
 
     assert (report and report.state, desk.booked) == ("committed", ["seat"])
 

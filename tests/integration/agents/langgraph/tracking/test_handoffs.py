@@ -95,7 +95,7 @@ def test_a_handoff_may_leave_out_a_result_that_the_model_has_read(
 
     sagas.wrap(team(desk, front, hotel_duties)).invoke(GO, THREAD)
 
-    assert desk.made == desk.booked == booked
+    assert sorted(desk.made) == desk.booked == booked
 
 
 def test_each_run_of_a_team_makes_its_own_calls(sagas: Countermand, desk: Desk) -> None:

@@ -419,7 +419,7 @@ def test_a_release_that_renames_the_waiting_node_commits_no_half(
     sagas: Countermand, desk: Desk, shape: str, later_name: str, booked: list[str]
 ) -> None:
     saver = InMemorySaver()
-    sagas.wrap(_release(desk, shape, "ask", saver)).invoke(GO, THREAD)
+    sagas.wrap(_release(desk, shape, "ask", saver), on_interrupt="hold").invoke(GO, THREAD)
     answer = None if shape.endswith("breakpoint") else Command(resume=True)
 
     error = ""
@@ -442,7 +442,7 @@ def test_an_agent_that_has_finished_after_a_pause_stays_finished_after_the_next(
     builder.add_node("write", thinking(cut(), "Done.")).add_node("ask", _ask)
     builder.add_edge(START, "fly").add_edge("fly", "write").add_edge("write", "ask")
     builder.add_conditional_edges("ask", lambda state: END if state["messages"][-1].text == "Done." else "write")
-    graph = sagas.wrap(builder.compile(InMemorySaver(), interrupt_after=["write"]))
+    graph = sagas.wrap(builder.compile(InMemorySaver(), interrupt_after=["write"]), on_interrupt="hold")
 
     # The last pause is at the breakpoint, when nothing is unfinished.
     for given in (GO, None, Command(resume=True), None, Command(resume=True)):
@@ -452,7 +452,7 @@ def test_an_agent_that_has_finished_after_a_pause_stays_finished_after_the_next(
 
 
 def test_the_application_may_answer_in_the_waiting_nodes_place(sagas: Countermand, desk: Desk) -> None:
-    graph = sagas.wrap(_release(desk, "question", "ask", InMemorySaver()))
+    graph = sagas.wrap(_release(desk, "question", "ask", InMemorySaver()), on_interrupt="hold")
     graph.invoke(GO, THREAD)
 
     graph.update_state(THREAD, {"messages": ["yes"]}, as_node="ask")

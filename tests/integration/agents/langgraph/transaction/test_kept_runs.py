@@ -120,13 +120,14 @@ def test_finished_calls_stay_when_the_lease_runs_out(tmp_path: Path, desk: Desk)
         stream.close()
 
 
-def test_a_provider_that_does_not_answer_undoes_only_its_own_call(sagas: Countermand, desk: Desk) -> None:
+def test_an_optional_tool_that_gets_no_answer_undoes_only_its_own_call(sagas: Countermand, desk: Desk) -> None:
     rooms: set[str] = set()
 
     @compensable(
         undo=lambda call: rooms.discard(call.key),
         undo_by="fenced_key",
         max_attempts=3,
+        optional=True,
     )
     def stay(what: str, idempotency_key: str) -> str:
         rooms.add(idempotency_key)

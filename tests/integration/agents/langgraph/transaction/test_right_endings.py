@@ -142,11 +142,13 @@ def stopped(sagas: Countermand, desk: Desk, post: Mail) -> Stopped:
 
 def test_a_retry_does_not_repeat_what_remains(stopped: Stopped, desk: Desk, post: Mail) -> None:
     stopped.model.script = ["book:a", "mail:a"]
-    with pytest.raises(SagaRolledBack, match=f"still be in effect from saga {stopped.saga_id}"):
-        stopped.agent.invoke(GO, THREAD)
-    stopped.model.script = ["mail:reworded"]
-    assert stopped.agent.invoke(GO, THREAD)["__interrupt__"]
+    refusal = stopped.agent.invoke(GO, THREAD)["messages"][-2]
+    assert (refusal.status, stopped.saga_id in refusal.text) == ("error", True)
     assert (desk.made, post.sent) == (["a"], ["a"])
+
+    stopped.model.script = ["mail:b"]
+    assert "__interrupt__" not in stopped.agent.invoke(GO, THREAD)
+    assert post.sent == ["a", "b"]
 
 
 @pytest.mark.parametrize("rest", [[], ["book:b"]])
