@@ -7,5 +7,8 @@ A seed gives a ``Case``: a program, a user, and the faults that strike it. ``cas
     python -m tests.integration.programs run 0 20000 --keep seeds.jsonl
     python -m tests.integration.programs show 151
 
+With ``--chats``, ``chat_graphs`` makes the program the turn of a chat. Without faults, its ``transcript`` must equal
+that of plain LangGraph.
+
 A seed fixes the case, but not the order in which threads run.
 """

@@ -8,6 +8,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Literal
 
 import cyclopts
 
@@ -15,7 +16,8 @@ from countermand import Countermand
 from countermand.saga.model.types import FrozenModel
 from countermand.saga.workflows.messages import RollbackMode
 from countermand.testing import isolated
-from tests.integration.programs.generate import generate
+from tests.integration.programs.case import Case
+from tests.integration.programs.generate import generate, generate_chat
 from tests.integration.programs.judge import VIOLATIONS, Outcome, PlainOutcome, judge, judge_plain
 from tests.integration.programs.shrink import shrink
 from tests.integration.programs.world import DECLARED
@@ -25,6 +27,8 @@ from tests.support.own_graphs import simulated_settings
 app = cyclopts.App()
 
 _WRONG = {*VIOLATIONS, Outcome.NEEDLESS_ROLLBACK}
+
+_Chats = Literal["fault-free", "faulty"] | None
 
 
 class Result(FrozenModel):
@@ -48,6 +52,14 @@ def _application(*, real: bool) -> Generator[Countermand]:
             yield sagas
 
 
+def _case_of(seed: int, chats: _Chats, rollback: RollbackMode, *, served: bool) -> Case:
+    if chats is None:
+        return generate(seed, is_served=served, rollback=rollback)
+    if served:
+        sys.exit("a served graph can't commit at a pause: pass either --chats or --served")
+    return generate_chat(seed, has_faults=chats == "faulty", rollback=rollback)
+
+
 def _read(file: Path) -> dict[int, Result]:
     lines = file.read_text().splitlines() if file.exists() else []
     return {result.seed: result for result in map(Result.model_validate_json, lines)}
@@ -59,6 +71,7 @@ def run(
     end: int,
     *,
     keep: Path,
+    chats: _Chats = None,
     served: bool = False,
     real: bool = False,
     plain: bool = False,
@@ -72,6 +85,7 @@ def run(
         first: The first seed.
         end: The seed after the last.
         keep: A JSONL file.
+        chats: Run chats of several turns. Each fault-free one is compared with its plain run.
         served: Run the programs as served graphs.
         real: Use Temporal's real server.
         plain: Run each program in plain LangGraph too. Those that end wrongly always are.
@@ -80,7 +94,7 @@ def run(
     seeds = sorted(set(range(first, end)) - _read(keep).keys())
     with _application(real=real) as sagas, keep.open("a", buffering=1) as file, suppress(KeyboardInterrupt):
         for seed in seeds:
-            case = generate(seed, is_served=served, rollback=rollback)
+            case = _case_of(seed, chats, rollback, served=served)
             verdict = judge(case, sagas)
             without = judge_plain(case) if not served and (plain or verdict.outcome in _WRONG) else None
             result = Result(seed=seed, outcome=verdict.outcome, why=verdict.why[:300], plain=without)
@@ -103,12 +117,18 @@ def run(
 
 @app.command
 def show(
-    *seeds: int, served: bool = False, real: bool = False, whole: bool = False, rollback: RollbackMode = "on_refusal"
+    *seeds: int,
+    chats: _Chats = None,
+    served: bool = False,
+    real: bool = False,
+    whole: bool = False,
+    rollback: RollbackMode = "on_refusal",
 ) -> None:
     """Print the case of each seed and what happens in it. A case that ends wrongly is shrunk first.
 
     Args:
         seeds: The seeds.
+        chats: As in ``run``.
         served: Run the programs as served graphs.
         real: Use Temporal's real server.
         whole: Don't shrink.
@@ -116,7 +136,7 @@ def show(
     """
     with _application(real=real) as sagas:
         for seed in seeds:
-            case = generate(seed, is_served=served, rollback=rollback)
+            case = _case_of(seed, chats, rollback, served=served)
             verdict = judge(case, sagas)
             if verdict.outcome in _WRONG and not whole:
                 case, verdict = shrink(case, verdict, lambda simpler: judge(simpler, sagas))

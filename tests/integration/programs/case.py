@@ -79,6 +79,10 @@ class Option(StrEnum):
     """All states of a ``Send`` are equal."""
     REVIEW = auto()
     """LangChain's middleware asks a person before the agent's calls of ``hold``."""
+    EDITS_ITEM = auto()
+    """That person writes the argument in capitals."""
+    EDITS_TOOL = auto()
+    """That person changes the tool to ``book``."""
     PERSISTS = auto()
     """A model makes a refused call again."""
     HANDOFF = auto()
@@ -141,6 +145,12 @@ class Part:
         if self.kind is Kind.ASK or (self.kind is Kind.CALL and self.tool == "pay"):
             return True
         return bool(self.options & {Option.REVIEW, Option.BREAKPOINT}) or any(part.pauses for part in self.body)
+
+    @property
+    def is_parallel(self) -> bool:
+        """Whether any of its parts run at the same time."""
+        has_parallel_calls = any(part.kind is Kind.TURN and len(part.body) > 1 for part, _ in self.walk())
+        return has_parallel_calls or any(map(self.has, (Kind.PARALLEL, Kind.SEND, Kind.GATHER)))
 
     @property
     def most_pauses(self) -> int:
@@ -208,6 +218,7 @@ class User:
 
     Attributes:
         is_served: A worker runs the graph for a chat. Otherwise the user invokes it in the same process.
+        reads: The user invokes the graph, reads its whole stream, or leaves that stream at an interrupt.
         durability: That of LangGraph; None if the graph has no checkpointer.
         answers: Whether the user answers all open questions at once by their ids, one at a time, or without an id.
         at_pause: What happens at the first pause: the run is resumed without an answer, or with an input that LangGraph
@@ -223,6 +234,7 @@ class User:
 
     is_served: bool = False
     is_async: bool = False
+    reads: Literal["result", "stream", "until interrupt"] = "result"
     durability: Literal["async", "sync", "exit"] | None = "async"
     answers: Literal["all", "one", "bare"] = "all"
     at_pause: Literal["nothing", "no answer", "rejected input", "update", "release"] = "nothing"
@@ -241,6 +253,54 @@ class User:
         return ", ".join(f"{name}={getattr(self, name)!r}" for name in unusual) or "plain"
 
 
+class Listener(StrEnum):
+    """Where a chat waits for its next message."""
+
+    NONE = auto()
+    """The graph ends after each message."""
+    NODE = auto()
+    SUBGRAPH = auto()
+    """In a node of a subgraph, which has the whole loop."""
+    ENTRYPOINT = auto()
+    TOOL = auto()
+    """In a tool with which an agent asks its user."""
+    BREAKPOINT = auto()
+    """Before a node, in whose name the user updates the state."""
+
+
+THANKS = "thanks"
+"""The message that a chat answers without running its program."""
+
+
+@dataclass(frozen=True)
+class Message:
+    """A message of a chat. It is new input, unless it ``resumes`` a listener that waits."""
+
+    text: str
+    resumes: bool = True
+
+    def __str__(self) -> str:
+        return self.text if self.resumes else f"{self.text} (new input)"
+
+
+@dataclass(frozen=True)
+class Chat:
+    """A conversation, each of whose turns runs the program.
+
+    Attributes:
+        is_flat: No subgraph or ``@task`` is around the program, and its last step leads straight to the listener.
+        declared: What ``on_interrupt`` says of the listener. Only a test of the judge says ``hold``.
+    """
+
+    listener: Listener
+    messages: tuple[Message, ...]
+    is_flat: bool = False
+    declared: Literal["commit", "hold"] = "commit"
+
+    def __str__(self) -> str:
+        return f"{self.listener}{' [flat]' * self.is_flat}: {', '.join(map(str, self.messages))}"
+
+
 @dataclass(frozen=True)
 class Case:
     """One trial."""
@@ -248,6 +308,10 @@ class Case:
     program: Part
     user: User = User()
     faults: tuple[Fault, ...] = ()
+    chat: Chat | None = None
 
     def __str__(self) -> str:
-        return "\n".join([str(self.program), f"user: {self.user}", *(f"fault: {fault}" for fault in self.faults)])
+        chat = [f"chat: {self.chat}"] if self.chat else []
+        return "\n".join(
+            [str(self.program), *chat, f"user: {self.user}", *(f"fault: {fault}" for fault in self.faults)]
+        )

@@ -11,7 +11,22 @@ from random import Random
 from typing import TypeVar, cast
 
 from countermand.saga.workflows.messages import RollbackMode
-from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
+from tests.integration.programs.case import (
+    PROVIDER,
+    THANKS,
+    Case,
+    Chat,
+    Fault,
+    Kind,
+    Listener,
+    Message,
+    Option,
+    Part,
+    Tool,
+    Trouble,
+    User,
+)
+from tests.integration.programs.transcript import plain_turns
 
 T = TypeVar("T")
 
@@ -85,6 +100,83 @@ def generate(seed: int, *, is_served: bool = False, rollback: RollbackMode = "on
     if draw.random() < 0.3 and case.program.has(Kind.AGENT):
         case = _with_correction(case)
     return case
+
+
+def generate_chat(seed: int, *, has_faults: bool, rollback: RollbackMode = "on_refusal") -> Case:
+    """The chat of a seed. Without faults, it is the first one drawn that plain LangGraph runs as it is meant."""
+    draw = Random(f"chat {seed}")  # noqa: S311 - not a secret
+    listener = _pick(draw, dict.fromkeys(Listener, 2) | {Listener.NONE: 1})
+    while True:
+        case = generate(draw.getrandbits(32), rollback=rollback)
+        if not _fits(case.program, listener):
+            continue
+        case = _as_chat(case if has_faults else replace(case, faults=()), listener, draw)
+        if has_faults or plain_turns(case):
+            return case
+
+
+def _fits(program: Part, listener: Listener) -> bool:
+    if listener is Listener.TOOL:
+        return program.kind is Kind.AGENT and not _asks_in_own_node(program)
+    return listener is Listener.NONE or (program.kind is Kind.ENTRYPOINT) == (listener is Listener.ENTRYPOINT)
+
+
+def _asks_in_own_node(program: Part) -> bool:
+    """Whether it asks outside of any subgraph or ``@task``, where no declaration could tell that from a listener."""
+    inline = {Kind.TURN, Kind.DELEGATE, Kind.REPEAT}
+    return any(part.kind is Kind.ASK and {each.kind for each in above[1:]} <= inline for part, above in program.walk())
+
+
+def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
+    program = case.program
+    for edit in (Option.EDITS_ITEM, Option.EDITS_TOOL):
+        if draw.random() < 0.3:
+            program = _with_options(program, lambda part: part.kind is Kind.AGENT, Option.REVIEW, edit)
+    # The questions of a graph with its own thread would not reach the user.
+    program = case.program if program.has(Option.OWN_THREAD) else program
+    if not case.faults:
+        # On a busy machine, a timeout is a fault.
+        program = _without(program, Option.TIMEOUT)
+
+    # After a failed turn, LangGraph's join of parallel branches would still count those that had finished.
+    needs_subgraph = bool(case.faults) and program.has(Kind.PARALLEL)
+    needs_task = listener is Listener.ENTRYPOINT and _asks_in_own_node(program)
+    can_be_flat = listener not in {Listener.NONE, Listener.TOOL} and not (needs_subgraph or needs_task)
+    is_flat = can_be_flat and draw.random() < 0.5
+    if is_flat or listener is Listener.TOOL:
+        # It is no team then, and a hand-written agent has no middleware.
+        unsupported = {Option.HANDOFF, Option.REVIEW} if is_flat else {Option.HANDOFF}
+        program = replace(program, options=program.options - unsupported)
+
+    orders = ("m", "m", "n")
+    texts = [draw.choice(orders)]
+    texts += draw.choices(
+        orders if listener is Listener.NONE else (*orders, THANKS, THANKS), k=draw.choice((1, 2, 2, 3))
+    )
+    draw.shuffle(texts)
+    messages = tuple(Message(text, resumes=draw.random() < 0.7) for text in texts)
+    user = User(
+        is_async=case.user.is_async,
+        reads=draw.choice(("result", "result", "stream", "until interrupt", "until interrupt")),
+        durability=case.user.durability or "async",
+        answers=case.user.answers,
+        cancels_by=case.user.cancels_by,
+        rollback=case.user.rollback,
+        approvals=case.user.approvals,
+    )
+    if listener is Listener.ENTRYPOINT and user.answers == "bare" and not all(each.resumes for each in messages[1:]):
+        # After new input, LangGraph would give the last answer without an id to the next interrupt too.
+        user = replace(user, answers="all")
+    # Each fault moves to one of the first turns.
+    faults = tuple(
+        replace(fault, visit=fault.visit + draw.randrange(2) * (program.size if fault.site == PROVIDER else 1))
+        for fault in case.faults
+    )
+    return Case(program, user, faults, Chat(listener, messages, is_flat))
+
+
+def _without(part: Part, option: Option) -> Part:
+    return replace(part, body=tuple(_without(inner, option) for inner in part.body), options=part.options - {option})
 
 
 def _with_options(part: Part, applies: Callable[[Part], bool], *options: Option) -> Part:

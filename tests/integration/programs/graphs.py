@@ -29,7 +29,7 @@ from countermand.testing import OfflineModel
 from order_desk.handoffs import handoff, next_agent
 from tests.integration.programs.case import Case, Kind, Option, Part, Tool
 from tests.integration.programs.intent import QUEUED, handled, item_of, other_item, tags_of
-from tests.integration.programs.world import NODE_TIMEOUT, Transient, World, new_receipt
+from tests.integration.programs.world import NODE_TIMEOUT, Transient, World
 
 T = TypeVar("T")
 
@@ -92,11 +92,12 @@ def receipts_in(state: Mapping[str, Any]) -> list[str]:
     return [receipt for receipt in found if "#" in receipt]
 
 
-def _said(messages: Sequence[Any]) -> str:
+def last_said(messages: Sequence[Any]) -> str:
+    """The text of the last human message."""
     return [each.text for each in convert_to_messages(messages) if isinstance(each, HumanMessage)][-1]
 
 
-class _Model(OfflineModel):
+class Model(OfflineModel):
     """Gives the answers of an agent's turns, with new ids each time. The text of an answer is its turn's number."""
 
     program: Part
@@ -115,7 +116,7 @@ class _Model(OfflineModel):
             return AIMessage(last.text, tool_calls=again)
         number = int(last.text) + 1 if results else 0
         parts = [part for turn in self.program.body[number : number + 1] for part in turn.body]
-        return AIMessage(str(number), tool_calls=[self._call(part, _said(messages)) for part in parts])
+        return AIMessage(str(number), tool_calls=[self._call(part, last_said(messages)) for part in parts])
 
     def _call(self, part: Part, said: str) -> dict[str, object]:
         call_id = f"{part.id}:{uuid.uuid4().hex}"
@@ -124,15 +125,14 @@ class _Model(OfflineModel):
         return {"name": part.tool, "args": {"account": self.account, "item": item_of(part, said)}, "id": call_id}
 
 
-class _TeamModel(_Model):
+class _TeamModel(Model):
     """Asks for the calls whose results its messages don't show, and hands over after each turn."""
 
     transfer: str
 
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
-        since_start = takewhile(lambda each: each.type == "tool" or getattr(each, "tool_calls", ()), reversed(messages))
-        history: list[Any] = [*since_start]
+        history = _since_start(messages)
         results = [message for message in history if isinstance(message, ToolMessage)]
         transfer: dict[str, object] = {"name": self.transfer, "args": {}, "id": f"0:{uuid.uuid4().hex}"}
         no_turn = str(len(self.program.body))
@@ -143,7 +143,7 @@ class _TeamModel(_Model):
             return AIMessage(no_turn, tool_calls=[transfer])
 
         for number, turn in enumerate(self.program.body):
-            calls = [self._call(part, _said(messages)) for part in turn.body if self._is_missing(part, results)]
+            calls = [self._call(part, last_said(messages)) for part in turn.body if self._is_missing(part, results)]
             if not calls:
                 continue
             is_first_try = not any(message.type == "ai" and message.text == str(number) for message in history)
@@ -158,12 +158,17 @@ class _TeamModel(_Model):
         return "success" not in statuses and len(statuses) < tries
 
 
+def _since_start(messages: Sequence[BaseMessage]) -> list[Any]:
+    """The messages of the team that is at work, the newest first."""
+    return [*takewhile(lambda each: each.type == "tool" or getattr(each, "tool_calls", ()), reversed(messages))]
+
+
 def _part_id(result: ToolMessage) -> int:
     """The id of the part that a result belongs to; 0 for a handoff."""
     return int(result.tool_call_id.partition(":")[0])
 
 
-def _transfer_to(colleague: str, team: Part) -> BaseTool:
+def _transfer_to(colleague: str, team: Part, world: World) -> BaseTool:
     if Option.OWN_HANDOFF in team.options:
         return handoff(colleague, [])
     name = "unlisted_transfer" if Option.UNLISTED in team.options else "listed_transfer"
@@ -171,8 +176,9 @@ def _transfer_to(colleague: str, team: Part) -> BaseTool:
     def transfer(runtime: ToolRuntime[Any, MessagesState]) -> Command[str]:
         done = ToolMessage("Transferred.", name=name, tool_call_id=runtime.tool_call_id)
         messages = runtime.state["messages"]
-        is_first = not any(isinstance(each, ToolMessage) and each.text == done.text for each in messages)
+        is_first = not any(isinstance(each, ToolMessage) and each.text == done.text for each in _since_start(messages))
         if Option.FORGETS in team.options and is_first:
+            world.forgotten.update(receipts_in({"messages": _since_start(messages)}))
             messages = messages[-1:]
         return Command(graph=Command.PARENT, goto=colleague, update={"messages": [*messages, done]})
 
@@ -330,7 +336,7 @@ class Builder:
 
     def _whole(self, program: Part) -> Any:
         async def code(state: State) -> Output:
-            receipts = await self._run(program.body, _said(state["messages"]))
+            receipts = await self._run(program.body, last_said(state["messages"]))
             await self._commit_if_last(state)
             return {"messages": [AIMessage("Done.")], "receipts": receipts}
 
@@ -339,7 +345,7 @@ class Builder:
     async def _commit_if_last(self, state: State) -> None:
         """With ``keep_open``, the second message commits."""
         is_declared = self._tools["book"].metadata is not None
-        if self._case.user.keeps_open and is_declared and _said(state["messages"]) != FIRST_MESSAGE:
+        if self._case.user.keeps_open and is_declared and last_said(state["messages"]) != FIRST_MESSAGE:
             await self._invoke(commit_transaction, {})
 
     # Graphs.
@@ -414,11 +420,11 @@ class Builder:
     def _node(self, node: Part, loops: tuple[Part, ...], *, goto: str, does_other_work: bool = False) -> Any:
         async def code(state: State) -> object:
             rounds = "".join(str(state.get("rounds", {}).get(str(loop.id), 0)) for loop in loops)
-            tag = _said(state["messages"]) + state.get("sent", "") + rounds
+            tag = last_said(state["messages"]) + state.get("sent", "") + rounds
             if does_other_work:
                 self._world.gave_up_work = True
                 receipt = await self._between_sites(node.id, partial(self._call, "book", other_item(node)))
-                receipts = [receipt, new_receipt(handled(node, tag))]
+                receipts = [receipt, self._world.new_receipt(handled(node, tag))]
             else:
                 await self._look_up(node)
                 receipts = await self._run(node.body, tag)
@@ -442,27 +448,18 @@ class Builder:
     def _agent(self, agent: Part, **options: Any) -> Any:
         account = self._world.account
         if Option.HANDOFF not in agent.options:
-            return self._member(agent, _Model(program=agent, account=account), [], **options)
+            return self._member(agent, Model(program=agent, account=account), [], **options)
 
         team: Any = StateGraph(MessagesState).add_edge(START, "front")
         for name, colleague in (("front", "back"), ("back", "front")):
-            transfer = _transfer_to(colleague, agent)
+            transfer = _transfer_to(colleague, agent, self._world)
             model = _TeamModel(program=agent, account=account, transfer=transfer.name)
             team.add_node(name, self._member(agent, model, [transfer]))
             if Option.OWN_HANDOFF in agent.options:
                 team.add_conditional_edges(name, next_agent, [colleague, END])
         return team.compile(**options)
 
-    def _member(self, agent: Part, model: _Model, handoffs: list[BaseTool], **options: Any) -> Any:
-        async def around_tool(request: Any, handler: Any) -> object:
-            call = request.tool_call
-
-            async def work() -> object:
-                with self._world.calling() if call["name"] in self._tools else nullcontext():
-                    return await handler(request)
-
-            return await self._between_sites(int(call["id"].partition(":")[0]), work)
-
+    def _member(self, agent: Part, model: Model, more_tools: list[BaseTool], **options: Any) -> Any:
         async def around_model(request: Any, handler: Any) -> object:
             response = await handler(request)
             for turn in agent.body[int(response.result[0].text) :][:1]:
@@ -473,14 +470,30 @@ class Builder:
         if Option.RETRY in agent.options:
             retries: Any = {"retry_on": TRANSIENT, "on_failure": "error", "initial_delay": 0, "max_retries": _ATTEMPTS}
             layers += [middleware.ModelRetryMiddleware(**retries), middleware.ToolRetryMiddleware(**retries)]
-        layers.append(middleware.wrap_tool_call(name="tool_sites")(self._hook(around_tool)))
+        layers.append(middleware.wrap_tool_call(name="tool_sites")(self._hook(self._around_tool)))
         layers.append(middleware.wrap_model_call(name="model_sites")(self._hook(around_model)))
         if Option.REVIEW in agent.options:
-            layers.append(middleware.HumanInTheLoopMiddleware({"hold": True}))
+            # The description tells the user what to edit.
+            edits = " ".join(agent.options & {Option.EDITS_ITEM, Option.EDITS_TOOL})
+            review: Any = {"allowed_decisions": ["approve", "edit", "reject"], "description": edits}
+            layers.append(middleware.HumanInTheLoopMiddleware({"hold": review}))
+        return create_agent(model, [*self._tools_of(agent), *more_tools], middleware=layers, **options)
+
+    def _tools_of(self, agent: Part) -> list[BaseTool]:
         parts = [part for turn in agent.body for part in turn.body]
         tools = {part.tool: self._tools[part.tool] for part in parts if part.kind is Kind.CALL}
-        delegates = [self._delegate(part) for part in parts if part.kind is Kind.DELEGATE]
-        return create_agent(model, [*tools.values(), *delegates, *handoffs], middleware=layers, **options)
+        if Option.EDITS_TOOL in agent.options:
+            tools["book"] = self._tools["book"]
+        return [*tools.values(), *(self._delegate(part) for part in parts if part.kind is Kind.DELEGATE)]
+
+    async def _around_tool(self, request: Any, handler: Any) -> object:
+        call = request.tool_call
+
+        async def work() -> object:
+            with self._world.calling() if call["name"] in self._tools else nullcontext():
+                return await handler(request)
+
+        return await self._between_sites(int(call["id"].partition(":")[0]), work)
 
     def _hook(self, code: Callable[[Any, Any], Coroutine[object, object, object]]) -> Any:
         def sync(request: Any, handler: Any) -> object:

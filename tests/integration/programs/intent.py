@@ -10,8 +10,9 @@ argument. The tag is the text of the last human message, followed by the index o
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 
-from tests.integration.programs.case import Kind, Option, Part
+from tests.integration.programs.case import THANKS, Kind, Option, Part
 
 QUEUED = "queued"
 """What code gets for a call of ``notify``, whose effect comes with the commit."""
@@ -41,7 +42,8 @@ def intended_effects(program: Part, message: str, claimed: Iterable[str] = ()) -
         claimed: What the run's state has. Only this says which error handlers have done other work.
     """
     meaning = _Meaning(Counter(claimed))
-    meaning.of(program, message)
+    if message != THANKS:
+        meaning.of(program, message)
     return meaning.effects
 
 
@@ -60,7 +62,7 @@ class _Meaning:
             case Kind.NODE | Kind.ENTRYPOINT:
                 self._of_code(part.body, tag)
             case Kind.AGENT:
-                self._of_code((call for turn in part.body for call in turn.body), said)
+                self._of_code((_reviewed(call, part, said) for turn in _turns(part) for call in turn.body), said)
             case Kind.SEND:
                 for more in tags_of(part):
                     self.of(part.body[0], said, sent + more, rounds)
@@ -85,6 +87,24 @@ class _Meaning:
         effect = f"{call.tool}({item_of(call, tag, last)})"
         self.effects[effect] += 1
         return QUEUED if call.tool == "notify" else effect
+
+
+def _turns(agent: Part) -> tuple[Part, ...]:
+    """The turns of an agent. After a handoff that forgets, the next agent's equal calls are new calls."""
+    options = agent.options
+    # Such a handoff drops results that no model has read, and the next agent gets those.
+    drops_results = {Option.MIXED, Option.UNLISTED} <= options
+    forgets = {Option.HANDOFF, Option.FORGETS} <= options and Option.OWN_HANDOFF not in options and not drops_results
+    return agent.body[:1] + agent.body if forgets else agent.body
+
+
+def _reviewed(call: Part, agent: Part, tag: str) -> Part:
+    """A model's call after the edits of its agent's reviewer."""
+    if Option.REVIEW not in agent.options or call.tool != "hold":
+        return call
+    if Option.EDITS_ITEM in agent.options:
+        call = replace(call, item=item_of(call, tag).upper(), options=frozenset())
+    return replace(call, tool="book") if Option.EDITS_TOOL in agent.options else call
 
 
 def item_of(call: Part, tag: str, last_receipt: str = "") -> str:

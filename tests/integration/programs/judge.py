@@ -7,14 +7,29 @@ import uuid
 from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass, replace
+from difflib import ndiff
 from enum import StrEnum
 from types import NoneType
 
+from temporalio.client import WorkflowExecutionStatus
+
 from countermand import Countermand, CountermandError, SagaReport, SagaState, ToolRefused
+from countermand.agents.messages import NoticeKind, is_notice
 from countermand.saga.model.reports import CauseKind, ResidualStatus, keeps_calls
-from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Trouble
+from tests.integration.programs.case import (
+    PROVIDER,
+    THANKS,
+    Case,
+    Chat,
+    Fault,
+    Kind,
+    Message,
+    Option,
+    Trouble,
+)
 from tests.integration.programs.graphs import FIRST_MESSAGE, TRANSIENT
 from tests.integration.programs.intent import intended_effects
+from tests.integration.programs.transcript import Turn, plain_turns, turn_of
 from tests.integration.programs.users import ChatUser, Ending, Hang, InProcessUser, Killed, Request
 from tests.integration.programs.world import World, tally
 
@@ -31,6 +46,8 @@ class Outcome(StrEnum):
     """How a case has ended with Countermand."""
 
     COMMITTED = "committed"
+    EQUALS_PLAIN = "equals its plain run"
+    """A chat without faults has had the effects, messages and interrupts of plain LangGraph, and no saga is open."""
     KEPT = "kept"
     """It has failed, and exactly its finished calls stay."""
     COMPENSATED = "compensated"
@@ -42,11 +59,20 @@ class Outcome(StrEnum):
     """The report is true, but the program had absorbed all its faults."""
     FALSE_REPORT = "false report"
     DOUBLE_EFFECT = "double effect"
+    DIFFERS = "differs from its plain run"
+    LEFT_OPEN = "a saga is left open"
     HANG = "hang"
     INTERNAL_EXCEPTION = "internal exception"
 
 
-VIOLATIONS = {Outcome.FALSE_REPORT, Outcome.DOUBLE_EFFECT, Outcome.HANG, Outcome.INTERNAL_EXCEPTION}
+VIOLATIONS = {
+    Outcome.FALSE_REPORT,
+    Outcome.DOUBLE_EFFECT,
+    Outcome.DIFFERS,
+    Outcome.LEFT_OPEN,
+    Outcome.HANG,
+    Outcome.INTERNAL_EXCEPTION,
+}
 
 
 class PlainOutcome(StrEnum):
@@ -95,7 +121,9 @@ def judge(case: Case, sagas: Countermand) -> Verdict:
 
 
 def _fails_by_itself(case: Case) -> bool:
-    """Whether plain LangGraph raises an error of its own, or hangs, in the first two requests of a case."""
+    """Whether plain LangGraph raises an error of its own, or hangs, in a chat or in the first two requests."""
+    if case.chat and not case.faults and plain_turns(case):
+        return False
     # It repeats calls, so that a fault at the provider may end its run earlier than with Countermand.
     in_code = [fault for fault in case.faults if fault.site != PROVIDER]
     # Its calls are also faster, which changes how far a parallel branch gets before a pause.
@@ -103,15 +131,15 @@ def _fails_by_itself(case: Case) -> bool:
     delays = [Fault(Trouble.DELAY, f"before {call.id}", visit) for call in calls for visit in range(1, 20)]
     for faults in (case.faults, in_code, [*delays, *in_code]):
         with closing(InProcessUser(case, World(faults), None)) as user:
-            for message in (FIRST_MESSAGE, _SECOND_MESSAGE):
+            for message in case.chat.messages if case.chat else map(Message, (FIRST_MESSAGE, _SECOND_MESSAGE)):
                 if not isinstance(_send_plain(user, message).error, (*_EXPECTED, NoneType)):
                     return True
     return False
 
 
-def _send_plain(user: InProcessUser, message: str) -> Ending:
+def _send_plain(user: InProcessUser, message: Message) -> Ending:
     """Send a message to a plain graph, and resume its run after each error."""
-    ending = user.send(Request(message))
+    ending = user.send(Request(message.text, resumes=message.resumes))
     for _ in range(4):
         if isinstance(ending.error, _EXPECTED) and user.can_continue:
             ending = user.send(Request(None))
@@ -122,7 +150,7 @@ def judge_plain(case: Case) -> PlainOutcome:
     """Run the first request of a case in plain LangGraph."""
     world = World(case.faults)
     with closing(InProcessUser(case, world, None)) as user:
-        ending = _send_plain(user, FIRST_MESSAGE)
+        ending = _send_plain(user, Message(FIRST_MESSAGE))
     if ending.error is not None:
         return PlainOutcome.UNFINISHED if isinstance(ending.error, _EXPECTED) else PlainOutcome.FAILS
     intended = intended_effects(case.program, FIRST_MESSAGE, tally(ending.receipts or ()).elements())
@@ -148,10 +176,13 @@ class _Trial:
         # What a stopped run of the current request has left, and the id of its saga.
         self._carried: set[str] = set()
         self._stopped_saga = ""
+        self._last_ending = Ending()
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
         user = self._case.user
+        if self._case.chat:
+            return self._chat(self._case.chat)
         outcome = self._deliver(Request(FIRST_MESSAGE), FIRST_MESSAGE)
         if outcome is not Outcome.COMMITTED:
             return outcome
@@ -160,6 +191,57 @@ class _Trial:
         elif user.sequel != "nothing" and isinstance(self._user, InProcessUser):
             self._fork(self._user.checkpoints())
         return outcome
+
+    def _chat(self, chat: Chat) -> Outcome:
+        """Send each message, however the turn before has ended. Returns the outcome of the last failed turn."""
+        world = self._world
+        plain = None if self._case.faults else plain_turns(self._case)
+        result = Outcome.EQUALS_PLAIN if plain else Outcome.COMMITTED
+        undone_turns = 0
+        for number, message in enumerate(chat.messages):
+            # What an equal order does after a turn that has left something is for hand-written tests to say.
+            if result in {Outcome.NEEDS_ATTENTION, Outcome.KEPT} and message.text != THANKS:
+                continue
+            world.begin_turn()
+            outcome = self._deliver(Request(message.text, resumes=message.resumes), message.text)
+            if plain:
+                _check_equal(plain[number], turn_of(self._last_ending, world))
+            if outcome is Outcome.COMMITTED:
+                self._check_told(undone_turns)
+                continue
+            # After a crash, the thread may have nothing of the turn.
+            undone_turns += bool(world.answered - world.receipts) and self._user.can_continue
+            self._kept = world.receipts
+            if result not in {Outcome.NEEDS_ATTENTION, Outcome.KEPT}:
+                result = outcome
+        if result is not Outcome.NEEDS_ATTENTION:
+            self._check_closed()
+        return result
+
+    def _check_told(self, undone_turns: int) -> None:
+        """A chat that goes on has a notice for each turn that was undone. An ``@entrypoint`` keeps no messages."""
+        ending = self._last_ending
+        notices = {message.id for message in ending.messages if is_notice(message, NoticeKind.ROLLBACK)}
+        if len(notices) < undone_turns and ending.error is None and self._case.program.kind is not Kind.ENTRYPOINT:
+            raise _Wrong(
+                Outcome.FALSE_REPORT, f"{undone_turns} turns are undone, and its thread has {len(notices)} notices"
+            )
+
+    def _check_closed(self) -> None:
+        """The workflow of each saga that has called the provider has ended, so no timer can change an effect."""
+
+        async def wait(saga_id: str) -> None:
+            workflow = (await self._sagas.client()).get_workflow_handle(saga_id)
+            deadline = time.monotonic() + 60
+            while (await workflow.describe()).status is WorkflowExecutionStatus.RUNNING:
+                state = (await self._sagas.areport(saga_id)).state
+                if state is SagaState.OPEN or time.monotonic() > deadline:
+                    raise _Wrong(Outcome.LEFT_OPEN, f"the user has left, and a saga is {state}")
+
+        for saga_id in set(self._world.sagas):
+            asyncio.run(wait(saga_id))
+        if changed := self._kept ^ self._world.receipts:
+            raise _Wrong(Outcome.FALSE_REPORT, f"{sorted(changed)} have changed after the last turn")
 
     def _fork(self, checkpoints: list[str]) -> None:
         user = self._case.user
@@ -207,6 +289,7 @@ class _Trial:
 
     def _check(self, ending: Ending, message: str, *, reuses: bool) -> Outcome:
         """Compare an ending with the ledger."""
+        self._last_ending = ending
         if isinstance(ending.error, Hang):
             raise _Wrong(Outcome.HANG, str(ending.error))
         report = self._final_report(ending)
@@ -227,6 +310,8 @@ class _Trial:
             )
             return Outcome.KEPT
         if state is SagaState.OPEN and ending.error is None:
+            if not self._case.user.keeps_open:
+                raise _Wrong(Outcome.LEFT_OPEN, "its turn has ended, and a timer would undo it")
             # The calls of a node whose handler has done other work may stay, which the saga reports at its end.
             if self._case.user.rollback == "on_refusal" or not self._world.gave_up_work:
                 self._check_effects(wanted - _queued(intended), ending)
@@ -236,7 +321,7 @@ class _Trial:
         if state is SagaState.COMMITTED or (state is None and ending.error is None):
             if ending.error is not None and not is_cancelled:
                 raise _Wrong(Outcome.FALSE_REPORT, f"its saga has committed, but it raises {ending.error!r}")
-            is_first_saga = not (self._kept or self._carried or self._revoked)
+            is_first_saga = not ((self._kept and not self._case.chat) or self._carried or self._revoked)
             self._check_effects(wanted, ending, report if is_first_saga else None)
             self._kept = self._world.receipts
             self._open_message = None
@@ -265,7 +350,7 @@ class _Trial:
     def _check_effects(self, wanted: Counter[str], ending: Ending, report: SagaReport | None = None) -> None:
         """A run that has committed has exactly the intended effects, and its state names those that it has made.
 
-        It may lack a call that was refused before any effect. The ``report``, if one is given, lists its replacement.
+        It may lack a model's refused call whose tool has succeeded later. The ``report``, if given, must list that.
         """
         existing = self._world.receipts
         found = tally(existing)
@@ -275,7 +360,7 @@ class _Trial:
         if self._case.user.rollback != "on_refusal" and self._world.unrecoverable:
             # A model has read of a refusal, and its run has continued without that call.
             wanted &= found
-        corrected = (wanted - found) & tally(self._world.refused_first.elements())
+        corrected = (wanted - found) & tally(self._world.correctable.elements())
         is_listed = report is None or corrected.total() <= len(report.replacements)
         if is_listed and self._case.program.has(Kind.AGENT):
             wanted = wanted - corrected
@@ -287,7 +372,7 @@ class _Trial:
             return
         named = {receipt for receipt in ending.receipts if not receipt.startswith(("handled(", "notify("))}
         made = {receipt for receipt in existing - self._kept if not receipt.startswith("notify(")}
-        if not named <= existing or not made <= named | self._open_receipts:
+        if not named <= existing or not made <= named | self._open_receipts | self._world.forgotten:
             raise _Wrong(Outcome.FALSE_REPORT, f"its state has the wrong receipts: {sorted(named ^ made)}")
 
     def _check_nothing_undone(self) -> None:
@@ -348,7 +433,7 @@ class _Trial:
             raise _Wrong(Outcome.INTERNAL_EXCEPTION, why)
         undos = [line for line in self._world.trace[-1:-8:-1] if "provider: undo" in line]
         was_undone = any(line.split()[-1] not in {"None", *self._revoked} for line in undos)
-        if was_undone and ending.last_message is not None and "ransaction was" not in ending.last_message:
+        if was_undone and ending.last_message and not is_notice(ending.last_message, NoticeKind.ROLLBACK):
             raise _Wrong(Outcome.FALSE_REPORT, f"its thread is not told of the rollback: {ending.last_message!r}")
         is_in_doubt = report and any(residual.status is ResidualStatus.IN_DOUBT for residual in report.residuals)
         if is_in_doubt and not self._world.unrecoverable and not self._has_struck(Trouble.CRASH):
@@ -361,6 +446,13 @@ class _Trial:
 
     def _has_struck(self, trouble: Trouble) -> bool:
         return any(fault.trouble is trouble for fault in self._world.struck)
+
+
+def _check_equal(plain: Turn, wrapped: Turn) -> None:
+    for name, lines in plain.items():
+        if lines != wrapped[name]:
+            changes = [line for line in ndiff(lines, wrapped[name]) if line.startswith(("+", "-"))]
+            raise _Wrong(Outcome.DIFFERS, f"{name}: {changes}")
 
 
 def _queued(effects: Counter[str]) -> Counter[str]:

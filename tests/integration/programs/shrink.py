@@ -25,6 +25,9 @@ def shrink(case: Case, verdict: Verdict, judge: Callable[[Case], Verdict]) -> tu
 def _simpler_cases(case: Case) -> Iterator[Case]:
     for place in range(len(case.faults)):
         yield replace(case, faults=case.faults[:place] + case.faults[place + 1 :])
+    if (chat := case.chat) and len(chat.messages) > 1:
+        for place in range(len(chat.messages)):
+            yield replace(case, chat=replace(chat, messages=chat.messages[:place] + chat.messages[place + 1 :]))
     for program in _simpler_parts(case.program):
         if program.size:
             yield replace(case, program=program)

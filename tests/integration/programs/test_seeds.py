@@ -7,8 +7,8 @@ import pytest
 
 from countermand import Countermand
 from countermand.saga.workflows.messages import RollbackMode
-from tests.integration.programs.case import Case, Kind, Trouble
-from tests.integration.programs.generate import GATE_SEEDS, generate
+from tests.integration.programs.case import Case, Listener, Trouble
+from tests.integration.programs.generate import GATE_SEEDS, generate, generate_chat
 from tests.integration.programs.judge import VIOLATIONS, Outcome, Verdict, judge
 from tests.integration.programs.shrink import shrink
 
@@ -28,10 +28,14 @@ def checked(
 ) -> Verdict:
     """Run a seed, and fail with its smallest case if it ends wrongly."""
     case = generate(seed, is_served=is_served, rollback=rollback)
+    return _checked_case(case, sagas, f"{seed} --rollback {rollback}{' --served' * is_served}")
+
+
+def _checked_case(case: Case, sagas: Countermand, arguments: str) -> Verdict:
     verdict = judge(case, sagas)
     if verdict.outcome in VIOLATIONS or _always_rolls_back(case, verdict, sagas):
         case, verdict = shrink(case, verdict, partial(judge, sagas=sagas))
-        command = f"python -m tests.integration.programs show {seed} --rollback {rollback}{' --served' * is_served}"
+        command = f"python -m tests.integration.programs show {arguments}"
         pytest.fail(f"{case}\n\n{verdict}\n\nrepeat it: {command}", pytrace=False)
     return verdict
 
@@ -54,6 +58,29 @@ def seeds_of(part: int, count: int, config: pytest.Config) -> range:
 def test_each_report_is_true(simulated: Countermand, part: int, full: bool, pytestconfig: pytest.Config) -> None:
     for seed in seeds_of(part, 20_000 if full else GATE_SEEDS, pytestconfig):
         checked(seed, simulated)
+
+
+@pytest.mark.smoke
+def test_a_chat_without_faults_equals_its_plain_run(simulated: Countermand, full: bool) -> None:
+    for seed in range(5_000 if full else 30):
+        verdict = _checked_case(generate_chat(seed, has_faults=False), simulated, f"{seed} --chats fault-free")
+
+        assert verdict.outcome is Outcome.EQUALS_PLAIN, f"seed {seed}: {verdict}"
+
+
+@pytest.mark.parametrize("listener", [each for each in Listener if each is not Listener.NONE])
+def test_the_judge_fails_a_chat_whose_listener_holds(simulated: Countermand, listener: Listener) -> None:
+    cases = (generate_chat(seed, has_faults=False) for seed in range(GATE_SEEDS))
+    case, chat = next((case, case.chat) for case in cases if case.chat and case.chat.listener is listener)
+
+    verdict = judge(replace(case, chat=replace(chat, declared="hold")), simulated)
+
+    assert verdict.outcome is Outcome.LEFT_OPEN, f"{case}\n\n{verdict}"
+
+
+def test_each_turn_of_a_chat_with_faults_is_all_or_nothing(simulated: Countermand, full: bool) -> None:
+    for seed in range(2_000 if full else 30):
+        _checked_case(generate_chat(seed, has_faults=True), simulated, f"{seed} --chats faulty")
 
 
 def test_so_is_each_report_of_a_served_graph_which_ends_as_it_does_in_process(
@@ -84,10 +111,7 @@ def test_the_real_server_agrees(simulated: Countermand, real: Countermand, is_se
 
 def _has_race(case: Case) -> bool:
     """Whether the outcome may depend on timing, as when a fault comes before or after a parallel e-mail."""
-    parts = [part for part, _ in case.program.walk()]
-    is_parallel = any(
-        part.kind in {Kind.PARALLEL, Kind.SEND, Kind.GATHER} or (part.kind is Kind.TURN and len(part.body) > 1)
-        for part in parts
-    )
     troubles = {fault.trouble for fault in case.faults}
-    return bool(troubles & {Trouble.CANCEL, Trouble.STALL, Trouble.CRASH}) or (is_parallel and bool(troubles))
+    return bool(troubles & {Trouble.CANCEL, Trouble.STALL, Trouble.CRASH}) or (
+        case.program.is_parallel and bool(troubles)
+    )

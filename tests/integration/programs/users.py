@@ -11,7 +11,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import aclosing, closing, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import timedelta
@@ -19,6 +19,7 @@ from itertools import takewhile
 from typing import Any
 
 import anyio
+from langchain_core.messages import BaseMessage
 from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.base import CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
@@ -36,7 +37,8 @@ from countermand.agents.langgraph.approvals import is_approval, is_text_approval
 from countermand.runtime.client import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.policy.approvals import decide_approval
-from tests.integration.programs.case import Case, Fault, Kind, Option, Trouble
+from tests.integration.programs.case import Case, Fault, Kind, Listener, Option, Trouble
+from tests.integration.programs.chat_graphs import LISTEN, ChatBuilder, on_interrupt
 from tests.integration.programs.graphs import OPPOSITE, Builder, receipts_in
 from tests.integration.programs.world import DECLARED, DELAYS, UNDECLARED, Transient, World
 
@@ -69,11 +71,13 @@ class Request:
         message: Its text; None to run again what the thread has.
         checkpoint: The older checkpoint from which it starts.
         key: Its idempotency key.
+        resumes: Whether the message answers the listener of a chat, if that waits.
     """
 
     message: str | None
     checkpoint: str | None = None
     key: str | None = None
+    resumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -83,19 +87,39 @@ class Ending:
     Attributes:
         report: That of its saga, if the result or the error has one.
         receipts: Those in its result; None if the result does not show all.
-        last_message: The text with which its thread ends, if it has one.
+        last_message: The message with which its thread ends, if it has one.
+        messages: In a chat, those of its result, followed by those that the listener shows.
+        questions: In a chat, those that the user has answered, and ``LISTEN`` if the listener waits.
     """
 
     error: BaseException | None = None
     report: SagaReport | None = None
     receipts: Sequence[str] | None = None
-    last_message: str | None = None
+    last_message: BaseMessage | None = None
+    messages: Sequence[BaseMessage] = ()
+    questions: Sequence[object] = ()
 
 
 def _answer_to(question: Any) -> object:
     if isinstance(question, str):
         return "Yes." if question.startswith("May I call") else question
-    return {"decisions": [{"type": "approve"}] * len(question["action_requests"])}
+    return {"decisions": [*map(_decide, question["action_requests"])]}
+
+
+def _decide(call: Any) -> object:
+    edits = call.get("description", "")
+    original = {"name": call["name"], "args": call["args"]}
+    edited = deepcopy(original)
+    if Option.EDITS_ITEM in edits:
+        edited["args"]["item"] = call["args"]["item"].upper()
+    if Option.EDITS_TOOL in edits:
+        edited["name"] = "book"
+    return {"type": "approve"} if edited == original else {"type": "edit", "edited_action": edited}
+
+
+def _shown_by_listener(questions: Iterable[Interrupt]) -> dict[str, Any] | None:
+    """The state that a chat's listener shows, if one of the interrupts is its."""
+    return next((each.value[LISTEN] for each in questions if LISTEN in each.value), None)
 
 
 def _opposite_of(question: Any) -> object:
@@ -166,6 +190,26 @@ def _is_outermost(write: tuple[Any, ...]) -> bool:
     return not write[1]["configurable"]["checkpoint_ns"]
 
 
+class _StreamReader:
+    """Collects from a stream what ``invoke`` would return."""
+
+    def __init__(self, case: Case) -> None:
+        self.result: dict[str, Any] = {}
+        self._case = case
+        self._questions: dict[str, Interrupt] = {}
+
+    def leaves_after(self, mode: str, chunk: Any) -> bool:
+        """Read a chunk, and say whether it is the last that the user wants."""
+        if "__interrupt__" not in chunk:
+            self.result |= chunk if mode == "values" else {}
+            return False
+        self._questions |= {question.id: question for question in chunk["__interrupt__"]}
+        self.result["__interrupt__"] = [*self._questions.values()]
+        # To leave while parallel tasks are at work would cancel them.
+        is_idle = not (self._case.program.is_parallel and self._questions) or _shown_by_listener(chunk["__interrupt__"])
+        return self._case.user.reads == "until interrupt" and bool(is_idle)
+
+
 class _OwnProcess(_Process):
     """A process of the user's. A crash freezes its threads, and the saga hears no more from them.
 
@@ -180,6 +224,7 @@ class _OwnProcess(_Process):
         self.surviving_writes: list[tuple[Any, ...]] | None = None
         self.graph: Any = None
         self.at_next_site: list[Callable[[], None]] = []
+        self._case = case
         self._user = case.user
         self._durable = 0
         self._buried = threading.Event()
@@ -249,14 +294,33 @@ class _OwnProcess(_Process):
 
     def _run(self, given: object, config: dict[str, Any]) -> None:
         try:
-            if self._is_async:
-                result = asyncio.run(self._cancellable(given, config))
-            else:
-                result = self.graph.invoke(given, config, durability=self._user.durability)
+            result = asyncio.run(self._cancellable(given, config)) if self._is_async else self._read(given, config)
         except BaseException as error:  # noqa: BLE001 - the judge gets it
             self._outcome = (None, error)
         else:
             self._outcome = (result, None)
+
+    def _read(self, given: object, config: dict[str, Any]) -> object:
+        if self._user.reads == "result":
+            return self.graph.invoke(given, config, durability=self._user.durability)
+        reader = _StreamReader(self._case)
+        stream = self.graph.stream(given, config, stream_mode=["updates", "values"], durability=self._user.durability)
+        with closing(stream):
+            for mode, chunk in stream:
+                if reader.leaves_after(mode, chunk or {}):
+                    break
+        return reader.result
+
+    async def _aread(self, given: object, config: dict[str, Any]) -> object:
+        if self._user.reads == "result":
+            return await self.graph.ainvoke(given, config, durability=self._user.durability)
+        reader = _StreamReader(self._case)
+        stream = self.graph.astream(given, config, stream_mode=["updates", "values"], durability=self._user.durability)
+        async with aclosing(stream):
+            async for mode, chunk in stream:
+                if reader.leaves_after(mode, chunk or {}):
+                    break
+        return reader.result
 
     async def _cancellable(self, given: object, config: dict[str, Any]) -> object:
         loop = asyncio.get_running_loop()
@@ -264,7 +328,7 @@ class _OwnProcess(_Process):
             request: Any = scope if self._user.cancels_by == "anyio" else asyncio.current_task()
             self._world.cancel = lambda: loop.call_soon_threadsafe(request.cancel)
             try:
-                return await self.graph.ainvoke(given, config, durability=self._user.durability)
+                return await self._aread(given, config)
             finally:
                 self._world.cancel = lambda: None
         raise asyncio.CancelledError
@@ -288,6 +352,8 @@ class InProcessUser:
         self._last_request = Request(None)
         self._before_request: str | None = None
         self._last_questions: Sequence[Interrupt] = ()
+        self._answered: list[object] = []
+        self._earlier_receipts: set[str] = set()
         self._processes: list[_OwnProcess] = []
         self._start_process(self._new_saver(()))
 
@@ -326,7 +392,7 @@ class InProcessUser:
         config = self._thread | {
             "configurable": self._thread["configurable"] | {name: value for name, value in named.items() if value}
         }
-        given: object = None if request.message is None else {"messages": [request.message]}
+        given = None if request.message is None else self._begin_turn(request)
         if request.message is not None or request.checkpoint is not None:
             self._last_request = request
             self._before_request = next((saved.checkpoint["id"] for saved in self._saved()), None)
@@ -346,6 +412,9 @@ class InProcessUser:
                     # The thread has nothing of the request.
                     return self._ending(*dead.bury(self._thread), has_thread=False)
                 given = None
+            elif error is None and self._is_listening((result or {}).get("__interrupt__", ())):
+                self._answered.append(LISTEN)
+                return self._ending(result, error, has_thread=True)
             elif error is None and (questions := self._questions(result)) is not None:
                 given = self._resumption(questions)
             elif any(words in str(error) for words in _NAME_THE_QUESTION):
@@ -354,6 +423,36 @@ class InProcessUser:
             else:
                 return self._ending(result, error, has_thread=self._process.saver is not None)
         return Ending(Hang("the run asks forever"))
+
+    def _begin_turn(self, request: Request) -> object:
+        """Return the input that delivers a message."""
+        chat = self._case.chat
+        new_input = {"messages": [request.message]}
+        if chat is None:
+            return new_input
+        self._answered = []
+        self._earlier_receipts = {*self._world.issued}
+        graph = self._process.graph
+        if not (request.resumes and self._is_listening(waiting := graph.get_state(self._thread).interrupts)):
+            return new_input
+        if chat.listener is Listener.BREAKPOINT:
+            self._world.trace.append(f"update_state({new_input})")
+            graph.update_state(self._thread, new_input, as_node=LISTEN)
+            return None
+        return Command(
+            resume=request.message if self._case.user.answers == "bare" else {waiting[0].id: request.message}
+        )
+
+    def _is_listening(self, questions: Sequence[Interrupt]) -> bool:
+        """Whether a chat that has these interrupts waits for its next message."""
+        if self._case.chat and self._case.chat.listener is Listener.BREAKPOINT:
+            return self._process.graph.get_state(self._thread).next == (LISTEN,)
+        return _shown_by_listener(questions) is not None
+
+    def last_report(self) -> SagaReport | None:
+        """The report of the thread's last run."""
+        thread: Any = self._thread
+        return self._sagas.report(self._process.graph, thread) if self._sagas else None
 
     def _invoke_with_second_reviewer(self, given: Any, config: dict[str, Any]) -> tuple[Any, BaseException | None]:
         """Run the graph. If the input is an answer, a second reviewer may send theirs once the run is under way."""
@@ -403,7 +502,7 @@ class InProcessUser:
 
     def _start_process(self, saver: InMemorySaver | None) -> None:
         process = _OwnProcess(self._case, self._world, saver)
-        self._builder = Builder(
+        self._builder = ChatBuilder(
             self._case, self._world, process, DECLARED if self._sagas else UNDECLARED, self._renamed
         )
         # In plain LangGraph, a cached node would skip its effects even without a fault.
@@ -452,9 +551,10 @@ class InProcessUser:
             return Command(resume="yes, but first: what does it cost?")
         if not questions or at_pause in {"no answer", "update"}:
             return None
+        answered = questions[:1] if self._case.user.answers == "one" else questions
+        self._answered += [question.value for question in answered]
         if self._case.user.answers == "bare" and len(questions) == 1:
             return Command(resume=_answer_to(questions[0].value))
-        answered = questions[:1] if self._case.user.answers == "one" else questions
         return Command(resume={question.id: _answer_to(question.value) for question in answered})
 
     def _release(self) -> None:
@@ -479,13 +579,23 @@ class InProcessUser:
 
     def _ending(self, result: Any, error: BaseException | None, *, has_thread: bool) -> Ending:
         self._world.trace.append(f"  raises {error!r:.300}" if error else "  returns")
+        if error is None and self._case.chat:
+            return self._end_of_turn(result or {})
         if error is None:
             report = self._sagas.report(result) if self._sagas and result is not None else None
             return Ending(None, report, None if result is None else receipts_in(result))
         messages = None
         if has_thread and self._case.program.kind is not Kind.ENTRYPOINT and not isinstance(error, Hang):
             messages = self._process.graph.get_state(self._thread).values.get("messages")
-        return Ending(error, self._report_in(error), last_message=messages[-1].text if messages else None)
+        return Ending(error, self._report_in(error), last_message=messages[-1] if messages else None)
+
+    def _end_of_turn(self, result: dict[str, Any]) -> Ending:
+        has_report = self._case.user.reads == "result"
+        report = self._sagas.report(result) if self._sagas and has_report else self.last_report()
+        shown = _shown_by_listener(result.get("__interrupt__", ())) or {}
+        receipts = {*receipts_in(result), *receipts_in(shown)} - self._earlier_receipts
+        messages = [*result.get("messages", ()), *shown.get("messages", ())]
+        return Ending(None, report, [*receipts], messages=messages, questions=self._answered)
 
     def _report_in(self, error: BaseException) -> SagaReport | None:
         """The report of an error. The program's own error has only a note, which names a saga that was kept."""
@@ -500,7 +610,8 @@ def _wrapped(sagas: Countermand, graph: Any, case: Case) -> Any:
     user = case.user
     return sagas.wrap(
         graph,
-        reads=["delegate*", "listed_transfer"],
+        reads=["delegate*", "listed_transfer", LISTEN],
+        on_interrupt=on_interrupt(case),
         keep_open=keep_open,
         on_fork=user.on_fork,
         rollback=user.rollback,

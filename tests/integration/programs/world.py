@@ -33,14 +33,14 @@ class Transient(ConnectionError):
     """An injected error, which retries absorb."""
 
 
-def new_receipt(effect: str) -> str:
-    """The proof of one effect: its call with a serial number, as in ``book(a)#5f3a9c01d2e4``."""
-    return f"{effect}#{uuid.uuid4().hex[:12]}"
+def without_serials(text: str) -> str:
+    """A text with effects in place of their receipts."""
+    return _SERIAL.sub("", text)
 
 
 def tally(receipts: Iterable[str]) -> Counter[str]:
     """The effects that some receipts stand for."""
-    return Counter(_SERIAL.sub("", receipt) for receipt in receipts)
+    return Counter(map(without_serials, receipts))
 
 
 class World:
@@ -50,9 +50,11 @@ class World:
         trace: What has happened, for the reader of a failure.
         struck: The faults that have struck.
         unrecoverable: Whether the provider has refused a call, or has not answered one that can't be repeated.
+        issued: All receipts so far, also those of undone effects.
         answered: The receipts that the provider has returned.
+        forgotten: Those that a handoff has not passed on.
         refused: The effects that the provider has refused.
-        refused_first: Those of them that it has refused before it had answered any call of their request.
+        correctable: Those of them after which a call of the same tool has succeeded.
         gave_up_work: Whether an error handler has begun other work than its node's.
         looked_up: The ids of the nodes whose lookup has failed.
         wrong_reviews: How the requests of a second reviewer have ended, where they should have ended otherwise.
@@ -68,9 +70,11 @@ class World:
         self.trace: list[str] = []
         self.struck: list[Fault] = []
         self.unrecoverable = False
+        self.issued: set[str] = set()
         self.answered: set[str] = set()
+        self.forgotten: set[str] = set()
         self.refused = Counter[str]()
-        self.refused_first = Counter[str]()
+        self.correctable = Counter[str]()
         self.gave_up_work = False
         self.looked_up: set[int] = set()
         self.wrong_reviews: list[str] = []
@@ -90,6 +94,19 @@ class World:
         """Those of the effects that exist."""
         with self._lock:
             return set(self._ledger.values())
+
+    def new_receipt(self, effect: str) -> str:
+        """The proof of one effect: its call with a serial number, as in ``book(a)#5f3a9c01d2e4``."""
+        receipt = f"{effect}#{uuid.uuid4().hex[:12]}"
+        self.issued.add(receipt)
+        return receipt
+
+    def begin_turn(self) -> None:
+        """Forget the troubles of a chat's earlier turns, which excuse nothing in the next one."""
+        self.unrecoverable = False
+        self.gave_up_work = False
+        self.refused.clear()
+        self.correctable.clear()
 
     def fault_at(self, site: str) -> Fault | None:
         """Count a visit of a site, and return the fault that strikes it. A cancel is sent at once."""
@@ -128,10 +145,10 @@ class World:
         with self._lock:
             if trouble is Trouble.REFUSAL or key in self._cancelled:
                 self.refused[f"{tool}({item})"] += 1
-                self.refused_first[f"{tool}({item})"] += not self.answered
                 raise ToolRefused("sold out")
             if trouble is not Trouble.LOST_REQUEST and key not in self._ledger:
-                self._ledger[key] = new_receipt(f"{tool}({item})")
+                self._ledger[key] = self.new_receipt(f"{tool}({item})")
+                self.correctable |= Counter({each: n for each, n in self.refused.items() if each.startswith(tool)})
                 self._labels[label] = key
                 self.trace.append(f"    provider: {self._ledger[key]}")
             if is_lost:
@@ -234,7 +251,7 @@ def _declared() -> dict[Tool, BaseTool]:
 def _undeclared(name: Tool) -> BaseTool:
     def call(account: str, item: str, suffix: str = "") -> str:
         if name == "pay":
-            interrupt({"action_requests": [item]})
+            interrupt({"action_requests": [{"name": name, "args": {"item": item}}]})
         return _call(name, account, item + suffix)
 
     async def acall(account: str, item: str, suffix: str = "") -> str:
