@@ -315,9 +315,10 @@ class CompletionTracker:
             elif not is_paused and not self._has_effect(requested.call, requested.graph):
                 self._stop_for_open_read(requested)
 
-    def has_waiting_call(self) -> bool:
-        """Whether an effect was interrupted, or a model's last response asks for one that has not begun."""
-        if any(record.is_refused and not record.refusal for record in self._call_log.records):
+    def has_waiting_call(self, paused: Collection[TaskPosition]) -> bool:
+        """Whether a paused task's effect was interrupted, or a model's last response asks for one that is to come."""
+        unanswered = [record for record in self._call_log.records if record.is_refused and not record.refusal]
+        if any(record.position in paused for record in unanswered):
             return True
         for requested in self._open.copy().values():
             response = requested.graph.last_response

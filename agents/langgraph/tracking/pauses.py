@@ -76,7 +76,8 @@ class PauseTracker:
             CountermandError: The pause follows an effect, and is not declared.
         """
         modes = self._modes() | {node: self._mode_of(node) or "hold" for node in after_breakpoint}
-        if self._always_holds or "hold" in modes.values() or self._completion.has_waiting_call():
+        paused = [task.position for task in self.tasks]
+        if self._always_holds or "hold" in modes.values() or self._completion.has_waiting_call(paused):
             return False
         effects = self._call_log.effects()
         undeclared = [node for node, mode in modes.items() if mode is None]
