@@ -46,7 +46,9 @@ def _application(*, real: bool) -> Generator[Countermand]:
     overhead.reduce()
     gc.freeze()
     with TemporaryDirectory() as folder:
-        sagas = Countermand(name="programs", settings=simulated_settings(Path(folder)))
+        # As under pytest: no network is between the tools and their provider.
+        settings = simulated_settings(Path(folder)).model_copy(update={"retransmission_seconds": 0})
+        sagas = Countermand(name="programs", settings=settings)
         sagas.add(*DECLARED.values())
         with isolated(sagas) if real else sagas:
             yield sagas

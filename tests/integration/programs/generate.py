@@ -137,6 +137,9 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
     if not case.faults:
         # On a busy machine, a timeout is a fault.
         program = _without(program, Option.TIMEOUT)
+        if program.has(Option.OWN_HANDOFF):
+            # Next to another call, it reports success and hands nothing over. Countermand refuses it instead.
+            program = _without(program, Option.MIXED)
 
     # After a failed turn, LangGraph's join of parallel branches would still count those that had finished.
     needs_subgraph = bool(case.faults) and program.has(Kind.PARALLEL)

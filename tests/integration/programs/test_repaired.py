@@ -6,7 +6,20 @@ from dataclasses import replace
 import pytest
 
 from countermand import Countermand
-from tests.integration.programs.case import PROVIDER, Case, Fault, Kind, Option, Part, Tool, Trouble, User
+from tests.integration.programs.case import (
+    PROVIDER,
+    Case,
+    Chat,
+    Fault,
+    Kind,
+    Listener,
+    Message,
+    Option,
+    Part,
+    Tool,
+    Trouble,
+    User,
+)
 from tests.integration.programs.judge import Outcome, Verdict, judge
 from tests.integration.programs.shrink import shrink
 
@@ -84,8 +97,8 @@ COMMITTED = {
         ),
         faults=error("before 4", visit=2),
     ),
-    "a process crashes after a handoff has left out the result of a stopped saga": Case(
-        agent(1, Option.HANDOFF, Option.FORGETS, turn(2, call(3, "mail"))),
+    "a process crashes after a handoff has dropped the result of a stopped saga": Case(
+        agent(1, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(2, call(3, "mail"))),
         User(durability="sync"),
         (*error("after 3"), Fault(Trouble.CRASH, "before 2", visit=2)),
     ),
@@ -216,6 +229,11 @@ COMPENSATED = {
 }
 
 NEEDS_ATTENTION = {
+    "a turn is resumed after its queued call was refused": Case(
+        entrypoint(1, call(2, "mail"), call(3, "notify")),
+        faults=(Fault(Trouble.REFUSAL, PROVIDER, visit=2),),
+        chat=Chat(Listener.ENTRYPOINT, (Message("m"),)),
+    ),
     "a run that has skipped a renamed node after its pivot is resumed": Case(
         agent(1, turn(2, call(3, "mail")), turn(4, delegate(5, graph(6, node(7, Option.BREAKPOINT, call(8)))))),
         User(at_pause="release"),
