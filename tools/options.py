@@ -117,7 +117,7 @@ class EffectOptions(ToolOptions, total=False):
         paid_by: The tool that must first pay for the same ``purchase``.
         list_effects: Lists the tool's effects at its provider, for ``countermand saga reconcile``.
         money: What the call does with the ``Money`` in its result, for reports: ``hold``, ``capture`` or ``refund``.
-        summary: The call in the list of orders, from its arguments and its result: ``"{nights} nights in {city}"``.
+        summary: The call in notices and order lists, from its arguments and result: ``"{nights} nights in {city}"``.
     """
 
     success: Predicate | None

@@ -1,11 +1,11 @@
-"""A turn's start input and result, and the texts that describe a rollback to the user."""
+"""A turn's start input and result, and the notice of its rollback."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from operator import not_
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 from langchain_core.messages import AIMessage, AnyMessage, ToolMessage
 from pydantic import Field
@@ -18,25 +18,25 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.turn_outcome import TurnOutcome, turn_outcome_of
 from countermand.agents.messages import Message, NoticeKind, WithdrawnTurns, as_notice
 from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
+from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
-from countermand.saga.model.exception_formatting import as_one_line, as_time
+from countermand.saga.model.exception_formatting import as_time
 from countermand.saga.model.ids import BATCH
+from countermand.saga.model.local_activities import run_local_activity
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.model_usage import ModelUsage
 from countermand.saga.model.reports import (
     ApprovalRequest,
     SagaReport,
     SagaState,
-    StepReport,
-    keeps_calls,
-    only_watches,
     undid_nothing,
 )
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import CallOutcome, FrozenModel, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import FrozenModel, JsonObject, Principal, SagaOptions
+from countermand.saga.model.workflow_helpers import uninterrupted
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.policy.limits import SessionPolicyState
 
@@ -45,6 +45,8 @@ TOOL_MISSING = "ToolMissing"
 
 LINE_WAITS = "countermand.line_waits"
 """The signal by which a batch line tells the batch workflow what it waits for; also that wait's key in its memo."""
+
+WRITE_NOTICE = "write_notice"
 
 _NO_ANSWER = "The model gave no answer."
 
@@ -212,73 +214,12 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
             return None
 
 
-def describe_rollback(report: SagaReport) -> str:
-    """Describe a rollback for the user. The text is built from the report, since the model may be what failed."""
-    explanation = _explain_kept(report) if keeps_calls(report) else _explain_rollback(report)
-    # If the run had effects that no undo covers, the user must not read that nothing remains.
-    uncovered = report.cause.uncovered if report.cause else ""
-    return f"{explanation.outcome} {uncovered or explanation.reassurance}".rstrip()
-
-
-class _OutcomeExplanation(NamedTuple):
-    """What a saga's end means for its user.
-
-    Attributes:
-        outcome: Why the saga did not commit, and what was undone.
-        reassurance: A closing sentence, if none of the saga's steps remains in effect.
-    """
-
-    outcome: str
-    reassurance: str = ""
-
-
-def _explain_kept(report: SagaReport) -> _OutcomeExplanation:
-    kept = _step_names(step for step in report.steps if step.is_finished)
-    unresolved = f" Not resolved yet: {_residuals(report)}." if report.residuals else ""
-    return _OutcomeExplanation(f"Not completed: {_cause(report)}. These calls stay in effect: {kept}.{unresolved}")
-
-
-def _explain_rollback(report: SagaReport) -> _OutcomeExplanation:
-    cause = _cause(report)
-    left = _residuals(report)
-    if only_watches(report):
-        # No effect is known to remain, but a request that got no response may still reach its provider.
-        return _OutcomeExplanation(f"Rolling back: {cause}. Not final yet: {left}.")
-    if report.state is SagaState.COMPENSATING:
-        return _OutcomeExplanation(f"Rolling back: {cause}. Still under way: {left}.")
-    if report.state is SagaState.NEEDS_ATTENTION:
-        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
-        return _OutcomeExplanation(f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.")
-    if left:
-        return _OutcomeExplanation(f"Rolled back: {cause}. Not undone: {left}.")
-
-    # ``undo_no`` is a step's place in the order of the undos. A refused step had no effect to undo.
-    undone = [step for step in report.steps if step.undo_no and step.outcome is not CallOutcome.REFUSED]
-    if not undone:
-        return _OutcomeExplanation(f"Rolled back: {cause}.", "Nothing had been done.")
-    undone.sort(key=lambda step: step.undo_no or 0)
-    outcome = f"Rolled back: {cause}. Undone, in this order: {_step_names(undone)}."
-    return _OutcomeExplanation(outcome, "Nothing remains in effect.")
-
-
-def _step_names(steps: Iterable[StepReport]) -> str:
-    return ", ".join(f"{step.tool} (step {step.no})" for step in steps)
-
-
-def _cause(report: SagaReport) -> str:
-    """The cause as a customer may see it, in a form that fits into a sentence."""
-    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
-    return as_one_line(why).rstrip(".")
-
-
-def _residuals(report: SagaReport) -> str:
-    """The effects that the rollback has not removed, in words for a customer."""
-    return "; ".join(residual.for_customer().message for residual in report.residuals)
-
-
-def describe_later_outcome(report: SagaReport) -> str:
-    """Describe for the user how a rollback continued after its turn had ended."""
-    return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
+async def notice_for(turn: TurnInput, report: SagaReport, *, message_ignored: bool = False) -> AIMessage:
+    """From a workflow, get the notice of a turn's rollback. The application's code may write it, in an activity."""
+    request = NoticeRequest(
+        report=report, principal=turn.principal, thread_id=turn.session or "", message_ignored=message_ignored
+    )
+    return AIMessage(await uninterrupted(run_local_activity(WRITE_NOTICE, turn.graph.name, request, result_type=str)))
 
 
 # A line signals the batch workflow while it waits, so that another line can use its concurrency slot.

@@ -19,6 +19,7 @@ from typing import Any, Literal, cast, get_args, get_origin
 from langgraph.runtime import Runtime
 
 from countermand.agents.langgraph.approvals import ApprovalForm
+from countermand.agents.notices import NoticeRenderer
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -109,6 +110,7 @@ class TransactionOptions:
 
     keep_open: timedelta | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST))
     on_rollback: OnRollback = field(default="raise", metadata=_rule(OptionNestingRule.OUTERMOST))
+    notice: NoticeRenderer | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST))
     idempotency_key: str | None = field(default=None, metadata=_rule(OptionNestingRule.OUTERMOST))
 
     def __post_init__(self) -> None:
@@ -140,6 +142,7 @@ class TransactionOptions:
         names = "a list of names, such as ['search', 'get_*']"
         expected: dict[str, tuple[Callable[[object], bool], str]] = {
             "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
+            "notice": (_is_a(Callable, NoneType), "a function that takes a Notice and returns a text"),
             "reads": (_are_names, names),
             "may_end_early": (_are_names, names),
             "on_interrupt": (_are_interrupt_modes, "'commit' or 'hold', or one for each node: {'listen': 'commit'}"),

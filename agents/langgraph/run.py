@@ -479,7 +479,7 @@ class WrappedGraphRun:
         was_cancelled = not isinstance(error, Exception | None)
         if finished.notice and (finished.is_only_incomplete or was_cancelled):
             # In these two cases the caller gets neither ``SagaRolledBack`` nor a notice, so only the log tells.
-            logger.warning("saga %s: %s", finished.report.id, finished.notice)
+            logger.warning("saga %s: %s", finished.report.id, finished.details)
         return finished
 
     async def _save_recording(self) -> None:

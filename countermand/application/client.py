@@ -39,6 +39,7 @@ from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.langgraph.transaction.transaction import Transaction
 from countermand.agents.langgraph.wrap import GraphT, RunResult, WrapArguments, wrap, wrapping_of
+from countermand.agents.notices import NoticeRenderer
 from countermand.application.engine import ApplicationEngine, EngineRegistry, WorkerOptions
 from countermand.application.names import checked_id, default_name, task_queue_of
 from countermand.application.transaction_block import TransactionBlock
@@ -164,6 +165,7 @@ class Countermand:
         policy: Policy | None = None,
         rollback: RollbackMode = "on_refusal",
         on_rollback: OnRollback = "raise",
+        notice: NoticeRenderer | None = None,
         approvals: ApprovalForm = "structured",
         progress: bool = False,
         keep_open: timedelta | None = None,
@@ -194,6 +196,8 @@ class Countermand:
                 and a revocation always undo it. A run that has failed and is not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. That state
                 must have ``messages``, which then end with a notice of what was undone.
+            notice: A sync function that gets a ``Notice`` and returns the text that a customer reads, in any language.
+                If it raises, returns no text or takes more than 10 seconds, the default English text is used.
             approvals: How a run asks for an approval: by an interrupt in the format of LangChain's human-in-the-loop
                 middleware (``structured``), or with a sentence that takes "yes" or "no" (``text``). Both need a
                 checkpointer. With ``inbox``, the call blocks until ``countermand approvals`` or the web page decides.
@@ -235,6 +239,7 @@ class Countermand:
             policy=policy,
             rollback=rollback,
             on_rollback=on_rollback,
+            notice=notice,
             approvals=approvals,
             progress=progress,
             keep_open=keep_open,
@@ -320,6 +325,7 @@ class Countermand:
         rollback: RollbackMode = "on_refusal",
         keep_open: timedelta | None = None,
         idempotency_key: str | None = None,
+        notice: NoticeRenderer | None = None,
     ) -> TransactionBlock:
         """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
 
@@ -333,6 +339,7 @@ class Countermand:
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
             idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
                 the first; after a complete rollback, they are made again.
+            notice: Writes the notices for the threads of the graphs that run in the block, as in ``wrap``.
 
         Raises:
             IdempotencyError: The block makes other calls than the one that has committed with its key.
@@ -354,6 +361,7 @@ class Countermand:
             rollback=rollback,
             keep_open=keep_open,
             idempotency_key=idempotency_key,
+            notice=notice,
         )
         return TransactionBlock(self._begin, options)
 

@@ -167,6 +167,7 @@ class CountermandPlugin(SimplePlugin):
                 # Open sagas may know a renamed tool by its former name, so that name is served too.
                 *activities_of(served.with_former_names, self.pipeline).values(),
                 self.graphs.run_graph,
+                self.graphs.write_notice,
                 contexts.open_turn,
                 contexts.keep_turn,
                 contexts.add_settlements,

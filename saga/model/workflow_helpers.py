@@ -50,7 +50,7 @@ async def wait_until(condition: Callable[[], bool], *, within: timedelta, summar
         timer.cancel()
 
 
-async def uninterrupted(work: Awaitable[None]) -> None:
+async def uninterrupted(work: Awaitable[T]) -> T:
     """Wait until a task or a coroutine has finished, however often the waiter is cancelled meanwhile."""
     task = asyncio.ensure_future(work)
     while not task.done():
@@ -61,7 +61,7 @@ async def uninterrupted(work: Awaitable[None]) -> None:
             waiter = asyncio.current_task()
             if waiter is not None:
                 waiter.uncancel()
-    task.result()
+    return task.result()
 
 
 def missed_heartbeat(error: ActivityError) -> bool:

@@ -198,7 +198,7 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
     """Join the summaries that the steps' tools declare. If there are none, describe each call by its arguments."""
     parts: list[str] = []
     for step in steps:
-        declared = _declared_summary(step, tools)
+        declared = declared_summary(step, tools)
         if declared is not None:
             parts.append(declared)
     if not parts:
@@ -208,7 +208,7 @@ def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
     return " · ".join(dict.fromkeys(parts))
 
 
-def _declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
+def declared_summary(step: RecordedStep, tools: Toolset) -> str | None:
     """Fill in a tool's template, such as "Flight to {city}", from a step's arguments and result."""
     tool = tools.find(step.tool)
     if tool is None or not tool.summary:

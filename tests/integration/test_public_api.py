@@ -15,7 +15,7 @@ PUBLIC = {
     "countermand": """
         AnswerConflict Call Countermand CountermandError CountermandPlugin EncryptionError Failed
         FrozenModel IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
-        Matches NothingToResume Overloaded PartlyDone Pending Policy Principal ProbeResult Quantity
+        Matches NothingToResume Notice NoticeEffect Overloaded PartlyDone Pending Policy Principal ProbeResult Quantity
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
         ToolUnavailable Toolset UndoConflict UndoResult abort_transaction callback_url compensable irreversible
         read_only restorable AccessDenied TenantScope

@@ -19,13 +19,16 @@ from typing_extensions import override
 
 from countermand.agents.chat.serving.event_loop import GraphEventLoop
 from countermand.agents.chat.store import ConversationStore
+from countermand.agents.chat.turn_io import WRITE_NOTICE
 from countermand.agents.chat.workflows.graph_turn import RUN_GRAPH, GraphRunInput, GraphRunOutput
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.agents.models.prices import Prices
+from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.cache.session_feed import SessionFeed
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.local_activities import attempt_timeout
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import AttemptPipeline
 
@@ -107,6 +110,17 @@ class GraphHost:
             except CountermandError as error:
                 raise ApplicationError(str(error), non_retryable=True) from error
             return await runner.run(given)
+
+    @activity.defn(name=WRITE_NOTICE)
+    @attempt_timeout(timedelta(minutes=1))
+    async def write_notice(self, graph: str, request: NoticeRequest) -> str:
+        """Return the text of a notice. A worker that lacks the graph writes the default, so that no turn waits."""
+        from countermand.agents.langgraph.transaction.rollback_notices import read_steps  # noqa: PLC0415 - as below
+        from countermand.agents.langgraph.wrap import wrapping_of  # noqa: PLC0415 - as below
+
+        wrapping = wrapping_of(self._added[graph].graph) if graph in self._added else None
+        steps, tools = await read_steps(activity.client(), request.report)
+        return await render(build_notice(request, steps, tools), wrapping.options.notice if wrapping else None)
 
     def _runner(self, name: str, lease: timedelta) -> "GraphRunner":
         """Return the runner of a graph. The first turn that needs the graph starts the runner."""

@@ -221,7 +221,13 @@ class ChatSession:
     async def _add_late_reports(self) -> None:
         """Add notices of late rollbacks to the context. This runs between turns, so that no turn overwrites them."""
         reports = tuple(self._late_reports)
-        late = LateRollbackReports(session=self._id, tenant=self._start.tenant, context=self._context, reports=reports)
+        late = LateRollbackReports(
+            session=self._id,
+            tenant=self._start.tenant,
+            graph=self._start.graph.name,
+            context=self._context,
+            reports=reports,
+        )
         self._context = await add_late_reports(late)
         # More reports may have arrived meanwhile.
         del self._late_reports[: len(reports)]

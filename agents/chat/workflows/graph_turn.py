@@ -38,7 +38,7 @@ from countermand.agents.chat.turn_io import (
     ThreadState,
     TurnInput,
     TurnResult,
-    describe_rollback,
+    notice_for,
     report_waits,
     wait_of,
 )
@@ -235,8 +235,9 @@ class GraphTurn(ApplicationSaga):
             if self._end is None:
                 self._running.cancel()
             await uninterrupted(workflow.wait_condition(self._running.done))
+        result = await self._result()
         await self._turns.close()
-        return self._result()
+        return result
 
     @override
     def _record(self, request: ClientRequest) -> None:
@@ -262,7 +263,7 @@ class GraphTurn(ApplicationSaga):
     async def _wait_for_next_message(self) -> None:
         """Send the result of the turn that has left the saga open, and prepare for the next turn."""
         # The run has paused the saga for the time of ``keep_open``, which is now the lease's duration.
-        result = self._result(open_until=workflow.now() + self._lease.duration)
+        result = await self._result(open_until=workflow.now() + self._lease.duration)
         # A turn's result has only that turn's usage, messages and verdicts.
         self._models.usage = {}
         await self._turns.advance(result, self._lease.duration)
@@ -501,7 +502,7 @@ class GraphTurn(ApplicationSaga):
         if not self._gone:
             self._gone = why
 
-    def _result(self, open_until: datetime | None = None) -> TurnResult:
+    async def _result(self, open_until: datetime | None = None) -> TurnResult:
         """Build the current turn's result. ``open_until`` is given if the saga stays open for the next message."""
         turn = self._turns.current
         report = self._saga.report()
@@ -512,7 +513,7 @@ class GraphTurn(ApplicationSaga):
         # A run that was refused before any effect has nothing to undo, so the graph's own answer is enough.
         is_answer_true = is_committed or is_open or (undid_nothing(report) and bool(messages))
         if not is_answer_true:
-            messages.append(AIMessage(describe_rollback(report)))
+            messages.append(await notice_for(turn, report))
         if not messages:
             messages.append(AIMessage(f"The transaction is {report.state}, but the graph gave no answer."))
 

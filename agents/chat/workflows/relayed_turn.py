@@ -11,7 +11,6 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
-from langchain_core.messages import AIMessage
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
@@ -20,7 +19,7 @@ from countermand.agents.chat.turn_io import (
     RelayedTurnIds,
     TurnInput,
     TurnResult,
-    describe_rollback,
+    notice_for,
     result_of_turn,
 )
 from countermand.agents.chat.workflows.graph_turn import ANSWERED, NEXT_MESSAGE, start_saga
@@ -57,7 +56,7 @@ class RelayedTurn:
 
         # The saga has ended before this message reached it.
         # Acting on "yes, book it" in a new saga would confirm what no longer exists.
-        notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
+        notice = await notice_for(request, result.saga, message_ignored=True)
         kept = result.model_dump(include={"session", "saga", "session_state", "thread"})
         return TurnResult(**kept, turn=request.turn, messages=[notice])
 

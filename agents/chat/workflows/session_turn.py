@@ -28,11 +28,11 @@ from countermand.agents.chat.served_graph import ServedGraph
 from countermand.agents.chat.session_state import MessageEditRequest, SendMessageRequest
 from countermand.agents.chat.store import EXPIRED, ConversationStore
 from countermand.agents.chat.turn_io import (
+    WRITE_NOTICE,
     RelayedTurnIds,
     ThreadState,
     TurnInput,
     TurnResult,
-    describe_later_outcome,
     result_of_turn,
 )
 from countermand.agents.chat.turn_outcome import TurnOutcome
@@ -47,6 +47,7 @@ from countermand.agents.messages import (
     from_json,
     is_notice,
 )
+from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef, SessionContext
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.temporal_queries import if_found, read_start_input
@@ -97,6 +98,7 @@ class LateRollbackReports(FrozenModel):
 
     session: str
     tenant: str
+    graph: str
     context: ContextRef | None
     reports: tuple[SagaReport, ...]
 
@@ -193,7 +195,12 @@ async def summary_of_turn(message_id: str) -> TurnSummary | None:
 
 async def add_late_reports(late: LateRollbackReports) -> ContextRef | None:
     """Add notices of rollbacks to a conversation, from its workflow, and return the new context."""
-    return await _in_store("add_settlements", [late], ContextRef | None)
+    principal = Principal(tenant=late.tenant)
+    texts: list[str] = []
+    for report in late.reports:
+        request = NoticeRequest(report=report, principal=principal, thread_id=late.session, earlier=True)
+        texts.append(await run_local_activity(WRITE_NOTICE, late.graph, request, result_type=str))
+    return await _in_store("add_settlements", [late, texts], ContextRef | None)
 
 
 async def _in_store(name: str, args: list[object], result_type: Any) -> Any:  # noqa: ANN401 - of that type
@@ -329,14 +336,12 @@ class ContextActivities:
 
     @activity.defn(name="add_settlements")
     @attempt_timeout(_STORE_TIMEOUT)
-    async def add_settlements(self, late: LateRollbackReports) -> ContextRef | None:
+    async def add_settlements(self, late: LateRollbackReports, texts: list[str]) -> ContextRef | None:
         """Add notices that say how the rollbacks of earlier turns have ended, and return the new context."""
         conversation = await self._read(late.session, late.tenant, late.context)
         if conversation is None:
             return late.context
-        notices = [
-            as_notice(AIMessage(describe_later_outcome(report)), NoticeKind.SETTLEMENT) for report in late.reports
-        ]
+        notices = [as_notice(AIMessage(text), NoticeKind.SETTLEMENT) for text in texts]
         return await self._write(conversation.adding(notices))
 
     async def _write(self, conversation: _WorkingContext) -> ContextRef:

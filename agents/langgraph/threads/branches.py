@@ -37,9 +37,8 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.transaction.rollback_notices import (
-    describe_call,
     notice_messages,
-    notice_of,
+    texts_of,
     unanswered_calls,
 )
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished
@@ -373,10 +372,9 @@ class ForkHandler:
         remaining = await _in_effect(await engine.client(), report.id)
         if self.undoes:
             self.tools.update(step.tool for step, effect in remaining if effect is EffectKind.IRREVERSIBLE)
-        if report.state not in LASTING:
-            self.notices.insert(0, (report, await notice_of(engine, report, earlier=True)))
-        elif remaining:
-            self.notices.insert(0, (report, _still_in_effect(remaining)))
+        if remaining or report.state not in LASTING:
+            notice, _ = await texts_of(self.transaction, report, earlier=True)
+            self.notices.insert(0, (report, notice))
 
 
 class TurnEnd(NamedTuple):
@@ -495,7 +493,7 @@ class ThreadUpdater:
             return
         ended = await remote.end(_OVERLAPPED)
         if ended is not None and ended.report.state is not SagaState.COMMITTED:
-            notice = await notice_of(self.transaction.engine, ended.report, earlier=True)
+            notice, _ = await texts_of(self.transaction, ended.report, earlier=True)
             await self.thread.append_notice(ended.report, notice, caller, run_id=self.run_id)
 
     async def _merge(self, saga: SagaReport, branch: GraphThread, caller: WaitingCaller) -> None:
@@ -518,7 +516,8 @@ class ThreadUpdater:
         else:
             # The newest run began in the middle of that one, whose answers can't follow their calls any more.
             effects = await _in_effect(await self.transaction.engine.client(), saga.id)
-            added = notice_messages(known, saga, _still_in_effect(effects)) if effects else []
+            notice, _ = await texts_of(self.transaction, saga, earlier=True)
+            added = notice_messages(known, saga, notice) if effects else []
         if added:
             await self.thread.append(added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
 
@@ -538,8 +537,3 @@ async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, E
     tools = await tools_for(client, saga_id)
     steps = [(step, tools.named(step.tool).effect) for step in await all_steps(client, saga_id)]
     return [(step, effect) for step, effect in steps if effect is not EffectKind.READ and step.in_effect]
-
-
-def _still_in_effect(effects: Sequence[tuple[RecordedStep, EffectKind]]) -> str:
-    calls = ", ".join(describe_call(step.tool, step.args) for step, _ in effects)
-    return f"Another version of this conversation has committed these calls, and they are still in effect: {calls}."

@@ -55,7 +55,7 @@ from countermand.agents.langgraph.threads.thread import (
     without_repeats,
 )
 from countermand.agents.langgraph.tracking.tasks import SuperstepShift, TaskTracker
-from countermand.agents.langgraph.transaction.rollback_notices import notice_of
+from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, NothingToResume
@@ -343,11 +343,11 @@ class SagaResolver:
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
         for_input: list[tuple[SagaReport, str]] = []
         for report in news:
-            notice = await notice_of(transaction.engine, report, earlier=report.id != saga_ref.saga)
+            notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
             if self._is_resuming:
                 for_input.append((report, notice))
             elif await self.thread.append_notice(report, notice, caller, run_id=origin.run_id):
-                logger.warning("saga %s: %s", report.id, notice)
+                logger.warning("saga %s: %s", report.id, details)
                 caller.send(report_event(report))
         await self._notify(for_input, caller)
         return saga_ref

@@ -25,7 +25,7 @@ from countermand.agents.langgraph.deduplication.across_sagas import OriginalRequ
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.deduplication.call_record import CallRecord
 from countermand.agents.langgraph.deduplication.refused_calls import replacements_in, unresolved_refusals
-from countermand.agents.langgraph.transaction.rollback_notices import notice_of
+from countermand.agents.langgraph.transaction.rollback_notices import texts_of
 from countermand.agents.langgraph.transaction.transaction import Transaction, TransactionFinished, logger
 from countermand.saga.client.loop_bridge import WaitingCaller
 from countermand.saga.model.errors import CountermandError, SagaFailed, TemporalUnreachable, ToolRefused
@@ -221,7 +221,8 @@ async def _describe_outcome(
     if report.state is SagaState.KEPT and cause is not None and cause.kept:
         # Something else may have stopped the saga just before our request arrived. Its cause is then not ours.
         is_only_incomplete = report.cause is not None and report.cause.message == cause.message
-    return TransactionFinished(failure, report, await notice_of(transaction.engine, report), is_only_incomplete)
+    texts = await texts_of(transaction, report)
+    return TransactionFinished(failure, report, texts.notice, texts.details, is_only_incomplete)
 
 
 def _log_missing_calls(call_log: CallLog, saga_id: str) -> None:

@@ -1,27 +1,44 @@
-"""Says what a rollback has undone, so that neither a user nor a model takes it to be still in effect.
+"""Reads what a notice needs from a saga's history, and adds the notice to a conversation.
 
-After a rollback, the conversation still has the tool's message "booked". So a notice is added to it::
+``agents/notices.py`` has the customer's text. The developer's, for an error's note and the log, is written here::
 
     This transaction was rolled back (...). Undone: book(hotel='Ritz'). Nothing of it remains in effect.
 """
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 
 from countermand.agents.langgraph.deduplication.across_sagas import rest_of
-from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.messages import NoticeKind, as_notice
+from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.saga.history.runs import all_steps
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches, was_revoked
+from countermand.saga.model.reports import SagaReport, SagaState, keeps_calls, only_watches
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
+from countermand.saga.recovery.undo_saga import tools_for
+
+if TYPE_CHECKING:
+    from countermand.agents.langgraph.transaction.transaction import Transaction
 
 _LONGEST_CALL = 160
+_READ_SECONDS = 30
+
+_RESIDUAL_LABELS = {
+    SagaState.PARTLY_COMPENSATED: "Not undone",
+    SagaState.COMPENSATING: "Still being undone",
+    SagaState.NEEDS_ATTENTION: "Not undone, and left to a person",
+}
 
 
 def describe_call(tool: str, args: JsonObject) -> str:
@@ -32,72 +49,67 @@ def describe_call(tool: str, args: JsonObject) -> str:
     return f"{tool}({given})"
 
 
-async def notice_of(engine: TransactionEngine, report: SagaReport, *, earlier: bool = False) -> str:
-    """Describe the outcome of a saga that did not commit, for a customer.
+class OutcomeTexts(NamedTuple):
+    """A saga's outcome in words: the ``notice`` for a customer, and the ``details`` for a developer."""
 
-    ``earlier`` says that the saga is not the conversation's latest, so that "this transaction" would mislead.
-    """
-    calls = await _calls_of(engine, report)
-    undone = ", ".join(calls[step.key] for step in report.steps if step.was_undone)
-    which = "An earlier" if earlier or was_revoked(report) else "This"
-    why = report.cause.for_customer(report.id).message if report.cause else report.state
+    notice: str
+    details: str
 
-    sentences: list[str] = []
+
+async def texts_of(transaction: "Transaction", report: SagaReport, *, earlier: bool = False) -> OutcomeTexts:
+    """Describe the outcome of a transaction's saga, or of an ``earlier`` one of its thread."""
+    principal = transaction.saga_client.start.principal
+    request = NoticeRequest(report=report, principal=principal, thread_id=transaction.thread_id, earlier=earlier)
+    # A run without a step may never have connected.
+    steps, tools = await read_steps(await transaction.engine.client(), report) if report.steps else ([], Toolset())
+    # The customer of a served run reads the notice of its turn, which ``GraphHost`` writes.
+    renderer = None if transaction.served else transaction.options.notice
+    notice = await render(build_notice(request, steps, tools), renderer)
+    return OutcomeTexts(notice, _details(report, steps))
+
+
+async def read_steps(client: Client, report: SagaReport) -> tuple[list[RecordedStep], Toolset]:
+    """Read a saga's calls and their tools from its history, as far as possible. A report has no arguments."""
+    steps: list[RecordedStep] = []
+    tools: dict[str, ToolSpec | None] = {}
+    keys = [*filter(None, (parse_key(step.key) for step in report.steps))]
+    with suppress(TemporalError, CountermandError, TimeoutError):  # The names alone still tell the truth.
+        async with asyncio.timeout(_READ_SECONDS):
+            # The report of a continued run has the steps of two sagas.
+            for saga_id in (report.id, rest_of(report.id)):
+                if any(key.is_of(saga_id) for key in keys):
+                    own_steps = await all_steps(client, saga_id)
+                    steps += own_steps
+                    own_tools = await tools_for(client, saga_id)
+                    tools |= {step.tool: own_tools.find(step.tool) for step in own_steps}
+    return steps, Toolset(recorded=tools.get)
+
+
+def _details(report: SagaReport, steps: Sequence[RecordedStep]) -> str:
+    """Describe a saga that did not commit, with its exact calls, its residuals and its undeclared tools."""
+    report = report.for_customer()
+    calls = {step.call.step_key: describe_call(step.tool, step.args) for step in steps}
+    why, uncovered = (report.cause.message, report.cause.uncovered) if report.cause else (report.state, "")
+    undone = ", ".join(calls.get(step.key, step.tool) for step in report.steps if step.was_undone)
+
     if keeps_calls(report):
-        # The saga's ``rollback`` option has kept its finished calls.
-        kept = ", ".join(calls[step.key] for step in report.steps if step.is_finished)
-        sentences.append(f"{which} transaction was not completed ({why}).")
-        sentences.append(f"These calls stay in effect: {kept}." if kept else "Its earlier calls stay in effect.")
+        kept = ", ".join(calls.get(step.key, step.tool) for step in report.steps if step.is_finished)
+        sentences = [f"This transaction was not completed ({why}). These calls stay in effect: {kept or 'all'}."]
     elif report.state is SagaState.NEEDS_ATTENTION and not undone:
-        sentences.append(f"{which} transaction was stopped ({why}).")
+        sentences = [f"This transaction was stopped ({why})."]
     else:
-        sentences.append(f"{which} transaction was rolled back ({why}).")
+        sentences = [f"This transaction was rolled back ({why})."]
 
     if undone:
         sentences.append(f"Undone: {undone}.")
-    if remaining := _describe_residuals(report, calls):
-        sentences.append(remaining)
-    if report.cause and report.cause.uncovered:
-        # This sentence names the undeclared tools that have run, whose effects no undo covers.
-        sentences.append(report.cause.uncovered)
+    if label := _RESIDUAL_LABELS.get(report.state):
+        left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in report.residuals)
+        sentences.append(f"{'Not final yet' if only_watches(report) else label}: {left or 'its effects'}.")
+    if uncovered:
+        sentences.append(uncovered)
+    elif report.state is SagaState.COMPENSATED:
+        sentences.append("Nothing of it remains in effect.")
     return " ".join(sentences)
-
-
-def _describe_residuals(report: SagaReport, calls: dict[str, str]) -> str:
-    """The sentence about the effects that a rollback has not undone; empty if other sentences of the notice say it."""
-    residuals = [residual.for_customer() for residual in report.residuals]
-    left = "; ".join(f"{calls.get(each.key, each.tool)}: {each.message}" for each in residuals) or "its effects"
-    match report.state:
-        case SagaState.KEPT:
-            return ""
-        case SagaState.COMPENSATED:
-            # We can't promise this if undeclared tools have run, whose effects no undo covers.
-            has_uncovered_tools = report.cause is not None and bool(report.cause.uncovered)
-            return "" if has_uncovered_tools else "Nothing of it remains in effect."
-        case SagaState.PARTLY_COMPENSATED:
-            return f"Not undone: {left}."
-        case SagaState.COMPENSATING:
-            # A rollback that only watches has undone all that it knows of, but an unanswered request may still land.
-            return f"Not final yet: {left}." if only_watches(report) else f"Still being undone: {left}."
-        case _:
-            return f"Not undone, and left to a person: {left}."
-
-
-async def _calls_of(engine: TransactionEngine, report: SagaReport) -> dict[str, str]:
-    """Describe a saga's calls, by their keys. A report has no arguments, so those are read from the history."""
-    calls = {step.key: step.tool for step in report.steps}
-    notice_names_calls = report.residuals or keeps_calls(report) or any(step.was_undone for step in report.steps)
-    if not notice_names_calls:
-        return calls
-
-    with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
-        # The report of a continued run has the steps of two sagas.
-        keys = [key for key in map(parse_key, calls) if key]
-        saga_ids = [each for each in (report.id, rest_of(report.id)) if any(key.is_of(each) for key in keys)]
-        for saga_id in saga_ids:
-            for step in await all_steps(await engine.client(), saga_id):
-                calls[step.call.step_key] = describe_call(step.tool, step.args)
-    return calls
 
 
 def last_turn(messages: Sequence[object]) -> int:

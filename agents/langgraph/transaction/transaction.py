@@ -82,7 +82,8 @@ class TransactionFinished:
     Attributes:
         failure: The error that has kept the saga from committing, if one has.
         report: The saga's report, whose state is ``open`` if the saga waits; None if the run had no step.
-        notice: What was undone or kept, in words; empty if the saga has committed.
+        notice: What was undone or kept, in words for a customer; empty if the saga has committed.
+        details: The same for a developer.
         is_only_incomplete: Whether the run has returned, and the saga was ``kept`` because the run's work is
             incomplete.
         paused: Whether the saga waits to be resumed.
@@ -92,6 +93,7 @@ class TransactionFinished:
     failure: BaseException | None
     report: SagaReport | None = None
     notice: str = ""
+    details: str = ""
     is_only_incomplete: bool = False
     paused: bool = False
     open_until: datetime | None = None
@@ -99,7 +101,7 @@ class TransactionFinished:
     def note_on(self, error: ErrorT) -> ErrorT:
         """Add a note of what was undone to an error, and return that error."""
         saga_id = self.report.id if self.report else None
-        error.add_note(f"Saga {saga_id}: {self.notice}")
+        error.add_note(f"Saga {saga_id}: {self.details}")
         return error
 
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
 
-from countermand import Limit, Limits, Policy, Principal, Settings, Toolset
+from countermand import Limit, Limits, Notice, Policy, Principal, Settings, Toolset
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.records.search import SagaListItem
@@ -362,8 +362,21 @@ def _shared(owner: str) -> list[Case]:
     ]
 
 
+_NOTICES: list[str] = []
+
+
+def _write_notice(notice: Notice) -> str:
+    _NOTICES.append(notice.model_dump_json())
+    return "Storniert."
+
+
+def _has_own_notice(trial: Trial) -> bool:
+    return trial.account.undos == ["a"] and any(trial.id in notice for notice in _NOTICES)
+
+
 _WRAP = [
     *_shared("wrap"),
+    of_effect("wrap.notice", _write_notice, "tool:a, hold:refused", _has_own_notice, raises=(*IN_GRAPH, "in_block")),
     of_effect("wrap.undeclared", "refuse", "tool:a, undeclared:b", calls("a")),
     of_effect("wrap.reads", ["undecl*"], "tool:a, undeclared:b", leaves("a", "b"), given={"wrap.undeclared": "refuse"}),
     of_effect("wrap.progress", True, "tool:a", lambda trial: bool(trial.events), raises=SERVED),
@@ -409,6 +422,7 @@ _WRAP = [
 
 _TRANSACTION = [
     *_shared("transaction"),
+    of_effect("transaction.notice", _write_notice, "tool:a, hold:refused", _has_own_notice, raises=INNER_BLOCK),
     of_effect(
         "transaction.keep_open", MOMENT, "tool:a", is_undone_later, has_threads=True, raises=(*INNER_BLOCK, "block")
     ),

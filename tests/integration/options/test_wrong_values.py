@@ -32,7 +32,7 @@ _VALID = {
     "text": {"transaction.idempotency_key"},
     "names": {"wrap.reads", "wrap.may_end_early", "Policy.tools"},
     "time": {"wrap.keep_open", "transaction.keep_open", "Policy.approval_within"},
-    "function": {"wrap.check", "wrap.principal", "transaction.principal"},
+    "function": {"wrap.check", "wrap.notice", "transaction.notice", "wrap.principal", "transaction.principal"},
 }
 
 

@@ -149,7 +149,7 @@ async def test_a_fault_ends_with_its_chat(
 @pytest.mark.parametrize(
     ("typed", "shown", "code"),
     [
-        (f"/fault card\n{ORDER}\nyes\n", "Rolled back", 0),
+        (f"/fault card\n{ORDER}\nyes\n", "was not completed", 0),
         (f"{ORDER}\n", "Say yes to place the order", 0),
         ("/fault moon\n", "Error 1", 2),
     ],

@@ -29,7 +29,8 @@ from countermand.agents.chat.client import (
     TurnTerminated,
 )
 from countermand.agents.chat.session_state import MAX_TEXT, AcceptedTurn, SendMessageRequest
-from countermand.agents.chat.turn_io import TurnResult, describe_later_outcome
+from countermand.agents.chat.turn_io import TurnResult
+from countermand.agents.notices import NoticeRequest, build_notice, plain_reason
 from countermand.cli.commands.chat.display import (
     LiveStepDisplay,
     ask,
@@ -71,6 +72,7 @@ from countermand.saga.model.reports import (
     SagaState,
     undid_nothing,
 )
+from countermand.saga.model.types import ANONYMOUS
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import PolicyVerdict
 from countermand.saga.recovery.residuals_client import latest_report
@@ -196,17 +198,24 @@ class ChatTerminal:
         """Report the sagas of earlier turns that have ended since: one that was kept open, or a slow rollback."""
         if self._open_saga:
             saga = run_in(self._runner, read_report(self._chat.client, self._open_saga))
-            if saga is not None and saga.state is not SagaState.OPEN and not self._as_json:
-                stdout().print(describe_later_outcome(saga), soft_wrap=True)
-                self._show_residuals(saga)
+            if saga is not None and saga.state not in {SagaState.OPEN, SagaState.COMMITTED} and not self._as_json:
+                self._show_later_outcome(saga)
 
         # With ``--json`` this list is empty, since only ``_show_residuals`` adds to it.
         for earlier in list(self._rolling_back):
             saga = run_in(self._runner, latest_report(self._chat.client, earlier))
             if saga.state is not SagaState.COMPENSATING:
                 self._rolling_back.remove(earlier)
-                stdout().print(describe_later_outcome(saga), soft_wrap=True)
-                self._show_residuals(saga)
+                self._show_later_outcome(saga)
+
+    def _show_later_outcome(self, saga: SagaReport) -> None:
+        """Print the default notice. Only a worker has the application's own."""
+        from countermand.agents.langgraph.transaction.rollback_notices import read_steps  # noqa: PLC0415 - slow
+
+        request = NoticeRequest(report=saga, principal=ANONYMOUS, thread_id="", earlier=True)
+        steps, tools = run_in(self._runner, read_steps(self._chat.client, saga))
+        stdout().print(one_line(build_notice(request, steps, tools).in_english()), soft_wrap=True)
+        self._show_residuals(saga)
 
     def _handle(self, text: str) -> int:
         """Run one line of input, which is a command or a message, and return its exit code."""
@@ -322,7 +331,7 @@ class ChatTerminal:
         if cause is None:
             return
         # The answer is written for a customer, so it leaves out the text of exceptions and the advice for developers.
-        is_withheld = cause.for_customer(result.saga.id) != cause
+        is_withheld = cause.for_customer(result.saga.id) != cause or not plain_reason(result.saga)
         has_shown_refusal = any(verdict.verdict == "refused" for verdict in result.verdicts)
         # If nothing had to be undone, the answer is the graph's own, and not a report of the rollback. It then may not
         # name the cause. But if the policy has refused a call, ``_show_refused`` has already shown that.

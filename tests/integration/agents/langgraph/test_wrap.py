@@ -64,11 +64,11 @@ def test_a_rollback_is_announced_to_the_model_and_carries_the_state(sagas: Count
     *_, refusal, answer, notice = raised.value.state["messages"]
     assert "will be undone: book(what='seat')" in refusal.text
     assert (answer.text, desk.booked) == ("Done.", [])
-    assert "Undone: book(what='seat')" in notice.text
+    assert "Cancelled: book (seat)" in notice.text
     assert {CountermandError, RuntimeError} <= {*type(raised.value).__mro__}
 
 
-@pytest.mark.parametrize(("last", "ending"), [("car", "Nothing of it remains"), ("lost", "left to a person")])
+@pytest.mark.parametrize(("last", "ending"), [("car", "Nothing remains"), ("lost", "needs to look into this")])
 async def test_a_rollback_can_be_returned(sagas: Countermand, desk: Desk, last: str, ending: str) -> None:
     result = await sagas.wrap(desk.agent("book:seat", f"book:{last}"), on_rollback="return").ainvoke(GO)
 

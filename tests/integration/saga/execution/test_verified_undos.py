@@ -330,7 +330,7 @@ def test_a_rollback_names_the_undeclared_tools_that_ran(sagas: Countermand, desk
     result = sagas.wrap(agent, reads=["get_*"], on_rollback="return").invoke(GO)
 
     notice, report = result["messages"][-1].text, sagas.report(result)
-    assert (notice.endswith("remains: write_note."), "Nothing of it" in notice) == (True, False)
+    assert ("Other changes" in notice, "Nothing remains" in notice, "note" in notice) == (True, False, False)
     assert report is not None
     assert [each.cause and each.cause.undeclared for each in (report, sagas.report(report.id))] == 2 * [("write_note",)]
 
@@ -341,7 +341,11 @@ def test_so_does_a_run_that_was_interrupted_before_its_first_step(sagas: Counter
     agent = sagas.wrap(agent, on_rollback="return")
     agent.invoke(GO, THREAD, interrupt_after=["tools"])
 
-    assert agent.invoke(None, THREAD)["messages"][-1].text.endswith("remains: write_note.")
+    result = agent.invoke(None, THREAD)
+
+    report = sagas.report(result)
+    assert "Other changes" in result["messages"][-1].text
+    assert (report and report.cause and report.cause.undeclared) == ("write_note",)
 
 
 def with_plain_functions(desk: Desk, notes: list[str], *script: str) -> Any:
@@ -414,7 +418,7 @@ def test_a_plain_function_is_refused_before_its_node_calls_it(sagas: Countermand
 def test_a_name_that_a_model_has_made_up_is_no_undeclared_tool(sagas: Countermand, desk: Desk) -> None:
     agent = sagas.wrap(desk.agent("bok:seat", "book:seat", "book:car"), undeclared="refuse", on_rollback="return")
 
-    assert agent.invoke(GO)["messages"][-1].text.endswith("Nothing of it remains in effect.")
+    assert "Nothing remains in effect." in agent.invoke(GO)["messages"][-1].text
     assert desk.made[0] == "seat"
 
 

@@ -42,7 +42,7 @@ async def test_silence_rolls_back_and_the_conversation_says_so(saga_env: SagaEnv
     await saga_env.client.get_workflow_handle(saga_id).result()
 
     context = await settled_context(saga_env.client, talk.chat.session)
-    assert "Rolled back: no reply came by" in str(context.messages[-1])
+    assert "was not completed (no reply came by" in str(context.messages[-1])
     assert BOOKS[saga_id] == Books()
     assert (await talk.say("commit_transaction")).ending is TurnOutcome.NO_EFFECT
 

@@ -228,7 +228,7 @@ async def test_the_conversation_learns_the_end(
     )
     async with served(temporal_local, world, bank.tools) as env:
         talk = env.chat(model=model, graph=one_agent("post", of=bank.tools))
-        assert "Still under way" in (await talk.say("credit it", confirmed=True)).text
+        assert "still working on the cancellation" in (await talk.say("credit it", confirmed=True)).text
         bank.outage = timedelta()
 
         async def is_told() -> bool:

@@ -45,8 +45,8 @@ def test_a_thread_learns_of_the_watch_and_does_not_repeat_a_call_without_a_key(s
     with suppress(SagaRolledBack):
         agent.invoke({"messages": [HumanMessage("again")]}, THREAD)
 
-    assert "Not final yet" in notice
-    assert "still watching for a late request until" in notice
+    assert "May or may not be in effect: " in notice
+    assert "We will keep checking" in notice
     assert sent == ["printer"]
 
 

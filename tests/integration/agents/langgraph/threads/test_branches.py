@@ -123,7 +123,7 @@ def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, 
     model.script = ["keep:Roma"]
     chat.regenerate(chat.messages[1])
     assert held == left
-    assert ("keep(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
+    assert ("keep (Rome)" in chat.messages[0].text) is (on_fork == "tell")
 
 
 def test_a_fork_with_an_update_of_its_own_is_told_too(sagas: Countermand) -> None:
@@ -134,7 +134,7 @@ def test_a_fork_with_an_update_of_its_own_is_told_too(sagas: Countermand) -> Non
 
     chat.agent.invoke(Command(update={"messages": ["But a small one"]}), chat.before(chat.messages[1]))
 
-    assert "keep(what='Rome')" in chat.notices
+    assert "keep (Rome)" in chat.notices
     assert [message.text for message in chat.messages[1:]] == ["A city, please", "But a small one", "Done."]
 
 
@@ -200,7 +200,7 @@ def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Counte
     chat = chat_of(sagas, on_fork="undo")
     chat.say("keep:Rome postcard:Rome")
     (question,) = chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")["__interrupt__"]
-    assert (mailed, "postcard(what='Rome')" in chat.notices) == (["Rome"], True)
+    assert (mailed, "postcard (Rome)" in chat.notices) == (["Rome"], True)
     assert "remains in effect" in question.value["action_requests"][0]["description"]
     chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), chat.thread)
     chat.say("postcard:again")
@@ -247,7 +247,7 @@ def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Counte
     for text in ("keep:Rome", "commit_transaction:"):
         chat.say(text)
     chat.edit("commit_transaction:", "")
-    assert (held, "has committed these calls" in chat.notices) == (["Rome"], True)
+    assert (held, "another version of this conversation" in chat.notices) == (["Rome"], True)
 
 
 def test_the_later_calls_of_a_block_stay_with_its_turn(sagas: Countermand) -> None:
@@ -316,7 +316,7 @@ def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Counterma
     graph, thread = sagas.wrap(builder.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
     graph.invoke({"messages": [HumanMessage("Rome")]}, thread)
     messages = graph.invoke(None, graph.get_state(thread).parent_config)["messages"]
-    assert ([message.text[:15] for message in messages], held) == (["Rome", "Another version", "Rome"], ["Rome"])
+    assert ([message.text[:13] for message in messages], held) == (["Rome", "A request was", "Rome"], ["Rome"])
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -
     turn = await chat.asay("a seat")
 
     view = await read_view(await sagas.client(), turn.saga.id)
-    assert f"(reference: {turn.saga.id})" in turn.text
+    assert f"Reference: {turn.saga.id}" in turn.text
     assert INTERNAL not in f"{turn.text} {view.shown(with_errors=False)}"
     assert INTERNAL in str(view.shown(with_errors=True))
     with read_log(log_location(sagas.settings)) as log:
@@ -153,7 +153,7 @@ def test_a_refused_booking_is_not_listed_as_undone(sagas: Countermand) -> None:
 
     for report in (raised.value.report, sagas.report(raised.value.report.id)):
         assert [step.outcome for step in report.steps] == ["done", "refused"]
-    assert "Undone: book(what='flight')." in raised.value.state["messages"][-1].text
+    assert "Cancelled: book (flight)." in raised.value.state["messages"][-1].text
 
 
 def test_a_failing_undo_logs_a_line_for_each_attempt_and_one_traceback(

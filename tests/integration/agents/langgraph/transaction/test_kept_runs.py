@@ -197,4 +197,4 @@ def test_a_served_turn_says_that_it_was_not_completed(sagas: Countermand, desk: 
     turn = sagas.chat(served).say("go")
 
     assert (turn.ending, desk.booked) == ("kept", ["seat"])
-    assert "These calls stay in effect: book (step 1)" in turn.text
+    assert "Still in effect: book (seat)" in turn.text

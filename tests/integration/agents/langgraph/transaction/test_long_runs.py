@@ -188,10 +188,10 @@ async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sag
     await settled(client, rolled_back.value.report)
 
     await trip.say()
-    first, last = [message.text for message in (await trip.say())["messages"] if "rolled back" in message.text]
-    assert "Still being undone" in first
+    first, last = [message.text for message in (await trip.say())["messages"] if "Reference:" in message.text]
+    assert "still working on the cancellation" in first
     assert last.startswith("An earlier")
-    assert last.endswith("Nothing of it remains in effect.")
+    assert "Nothing remains in effect." in last
 
 
 async def test_a_message_during_a_payment_is_read_after_it(sagas: Countermand, desk: Desk) -> None:

@@ -103,4 +103,4 @@ def test_a_server_that_streams_only_its_models_chunks_shows_the_rollback(sagas: 
     stream: Any = agent.stream(GO, stream_mode="messages")
     shown = [said.text for said, at in stream if isinstance(said, AIMessageChunk) and at["langgraph_node"] == "model"]
 
-    assert "".join(shown).startswith("Done.\n\nThis transaction was rolled back")
+    assert "".join(shown).startswith("Done.\n\nYour request was not completed")

@@ -1,0 +1,311 @@
+"""What a customer reads when a request does not end as the conversation says: the facts, and their English text.
+
+After a rollback, the conversation still has the tool's message "booked". So a notice is added to it::
+
+    Your request was not completed (book hotel: the Ritz is full). Cancelled: book flight (Rome).
+    Nothing remains in effect. Reference: run-4f2a
+
+The model reads that message too, so an effect is named with enough values to tell it from similar ones.
+"""
+
+import asyncio
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Literal
+
+from pydantic import JsonValue
+
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.masking import masked, masked_json
+from countermand.saga.model.reports import (
+    CauseKind,
+    CompensationStatus,
+    ResidualStatus,
+    SagaReport,
+    SagaState,
+    StepReport,
+    keeps_calls,
+    only_watches,
+    was_revoked,
+)
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import CallOutcome, EffectKind, FrozenModel, JsonObject, Principal
+from countermand.saga.records.search import declared_summary
+
+logger = logging.getLogger("countermand")
+
+_Event = Literal["failed", "revoked", "forked"]
+_NextStep = Literal["none", "cancelling", "checking", "review"]
+
+
+class NoticeEffect(FrozenModel):
+    """A call that a notice names.
+
+    Attributes:
+        tool: The tool's name.
+        args: The call's arguments, with secrets masked; empty if its saga's history can't be read.
+        description: The tool's ``summary``, or else its name and some values, as in "book flight (Rome, seats 2)".
+    """
+
+    tool: str
+    args: JsonObject
+    description: str
+
+
+class Notice(FrozenModel):
+    """The facts that a customer has to learn. The function in ``wrap(notice=...)`` turns them into a text.
+
+    Attributes:
+        event: The request has ``failed``, or was ``revoked`` after it had succeeded. With ``forked``, it has succeeded
+            in another version of the conversation, as before an edit.
+        earlier: Whether it is about an earlier request than the conversation's last.
+        reason: Why it has failed, in English or in the words of a refusal; empty if there are no plain words for that.
+        cancelled: The effects that were undone.
+        cancelling: The effects whose undo has not finished.
+        remaining: The effects that stay, or whose undo has failed.
+        uncertain: The calls that may or may not be in effect.
+        nothing_remains: Whether all effects are known to be gone. Empty lists alone don't show that.
+        others_may_remain: Whether undeclared tools have run, which nothing undoes.
+        next_step: Countermand goes on ``cancelling``, or ``checking`` for a late effect; or a person has to ``review``.
+        message_ignored: Whether the customer's last message came after the end, and was not acted on.
+        reference: The id that ``countermand saga show`` takes.
+        principal: The user and tenant, by which to choose a language.
+        thread_id: The id of the thread or the served conversation; empty if there is none.
+        report: The saga's report, without the text of any exception.
+    """
+
+    event: _Event
+    earlier: bool
+    reason: str
+    cancelled: tuple[NoticeEffect, ...]
+    cancelling: tuple[NoticeEffect, ...]
+    remaining: tuple[NoticeEffect, ...]
+    uncertain: tuple[NoticeEffect, ...]
+    nothing_remains: bool
+    others_may_remain: bool
+    next_step: _NextStep
+    message_ignored: bool
+    reference: str
+    principal: Principal
+    thread_id: str
+    report: SagaReport
+
+    def in_english(self) -> str:
+        """Return the default text."""
+        opening = _OPENINGS[self.event].format(request="An earlier request" if self.earlier else "Your request")
+        lists = {
+            "Cancelled": self.cancelled,
+            "Not cancelled yet": self.cancelling,
+            "Still in effect": self.remaining,
+            "May or may not be in effect": self.uncertain,
+        }
+        sentences = [
+            f"{opening} ({self.reason})." if self.reason else f"{opening}.",
+            *(f"{label}: {_listed(effects)}." for label, effects in lists.items() if effects),
+            "Nothing remains in effect." if self.nothing_remains else "",
+            "Other changes, if there were any, were not cancelled." if self.others_may_remain else "",
+            _NEXT_STEP_TEXTS[self.next_step],
+            "Your last message came too late, and was not acted on." if self.message_ignored else "",
+            f"Reference: {self.reference}",
+        ]
+        return " ".join(filter(None, sentences))
+
+
+NoticeRenderer = Callable[[Notice], str]
+
+_OPENINGS: dict[_Event, str] = {
+    "failed": "{request} was not completed",
+    "revoked": "{request} was withdrawn",
+    "forked": "A request was completed in another version of this conversation",
+}
+_NEXT_STEP_TEXTS: dict[_NextStep, str] = {
+    "none": "",
+    "cancelling": "We are still working on the cancellation.",
+    "checking": "We will keep checking whether it goes through.",
+    "review": "A member of our team needs to look into this.",
+}
+
+_RENDER_SECONDS = 10
+
+
+def _listed(effects: Sequence[NoticeEffect]) -> str:
+    return "; ".join(effect.description for effect in effects)
+
+
+async def render(notice: Notice, renderer: NoticeRenderer | None) -> str:
+    """Return the application's text for a notice. If it has none, or fails, return the default."""
+    if renderer is None:
+        return notice.in_english()
+    try:
+        # The function may block, as when it looks up its user's language.
+        text = await asyncio.wait_for(asyncio.to_thread(renderer, notice), _RENDER_SECONDS)
+        # This raises for anything but a text.
+        if str.strip(text):
+            return text
+        logger.error("saga %s: the notice function returned no text, so the default is used", notice.reference)
+    except Exception:
+        logger.exception("saga %s: the notice function failed, so the default is used", notice.reference)
+    return notice.in_english()
+
+
+# From a saga's report to the facts.
+
+
+class NoticeRequest(FrozenModel):
+    """A saga's report, and what only the conversation knows. ``Notice`` describes the fields."""
+
+    report: SagaReport
+    principal: Principal
+    thread_id: str
+    earlier: bool = False
+    message_ignored: bool = False
+
+
+_NEXT_STEPS: dict[SagaState, _NextStep] = {SagaState.COMPENSATING: "cancelling", SagaState.NEEDS_ATTENTION: "review"}
+
+_LIST_BY_STATUS = {
+    ResidualStatus.RETRYING: "cancelling",
+    ResidualStatus.PENDING: "cancelling",
+    ResidualStatus.WAITING: "cancelling",
+    ResidualStatus.SECOND_CHECK: "uncertain",
+    ResidualStatus.WATCHING: "uncertain",
+    ResidualStatus.IN_DOUBT: "uncertain",
+    ResidualStatus.CONFLICT: "remaining",
+    ResidualStatus.FAILED: "remaining",
+    ResidualStatus.IN_EFFECT: "remaining",
+}
+
+_ENDED_FROM_OUTSIDE = {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED, CauseKind.NOT_COMMITTED}
+"""A cause of these kinds may not know of every undeclared tool that has run."""
+
+
+def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> Notice:
+    """Collect the facts. ``steps`` supply the calls' values; without them, a call is named by its tool alone."""
+    report = request.report
+    lists = _effects_by_list(report, _describe_steps(steps, tools), tools)
+
+    event: _Event = "forked" if report.state is SagaState.COMMITTED else "failed"
+    undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
+    knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
+    return Notice(
+        event="revoked" if was_revoked(report) else event,
+        earlier=request.earlier or was_revoked(report),
+        reason=plain_reason(report),
+        cancelled=tuple(lists["cancelled"]),
+        cancelling=tuple(lists["cancelling"]),
+        remaining=tuple(lists["remaining"]),
+        uncertain=tuple(lists["uncertain"]),
+        nothing_remains=report.state is SagaState.COMPENSATED and knows_all_effects,
+        others_may_remain=bool(undeclared),
+        next_step="checking" if only_watches(report) else _NEXT_STEPS.get(report.state, "none"),
+        message_ignored=request.message_ignored,
+        reference=report.id,
+        # A notice of an earlier saga is written before the new run has a principal.
+        principal=steps[0].call.principal if steps else request.principal,
+        thread_id=request.thread_id,
+        report=report.for_customer(),
+    )
+
+
+def _effects_by_list(
+    report: SagaReport, described: dict[str, NoticeEffect], tools: Toolset
+) -> dict[str, list[NoticeEffect]]:
+    """Put each effect into one of a notice's lists. A step's residual, if it has one, decides."""
+    calls_stay = report.state is SagaState.COMMITTED or keeps_calls(report)
+    places: dict[tuple[str, str], str] = {}
+    unanswered: set[str] = set()
+    for step in report.steps:
+        if step.outcome is not CallOutcome.DONE:
+            unanswered.add(step.key)
+        if step.was_undone:
+            places[step.key, step.tool] = "cancelled"
+        elif calls_stay and _may_have_effect(step, tools):
+            places[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
+    for each in report.residuals:
+        places[each.key, each.tool] = "uncertain" if each.key in unanswered else _LIST_BY_STATUS[each.status]
+
+    lists = defaultdict[str, list[NoticeEffect]](list)
+    for (key, tool), place in places.items():
+        lists[place].append(described.get(key, NoticeEffect(tool=tool, args={}, description=_as_words(tool))))
+    return lists
+
+
+def _may_have_effect(step: StepReport, tools: Toolset) -> bool:
+    tool = tools.find(step.tool)
+    is_read = tool is not None and tool.effect is EffectKind.READ
+    return not is_read and step.outcome is not CallOutcome.REFUSED and step.compensation is CompensationStatus.NONE
+
+
+# Plain words.
+
+_CODE = re.compile(r"://|[{}=]|\w[(\[]|\[['\"]")
+"""Finds a URL, JSON or Python's syntax."""
+
+_JARGON = re.compile(
+    r"\b(saga|probe|key|transaction|workflow|graph|node|thread|checkpoint|handoff|middleware|script|tool|url"
+    r"|the agent|the client|(the|its|another) (run|process|worker))s?\b"
+)
+"""Finds the words by which our own causes address a developer."""
+
+_SNAKE_CASE = re.compile(r"(?<!\S)[a-z]+(_[a-z]+)+(?![\w@])")
+_WORD_BOUNDARY = re.compile(r"[_.-]+|(?<=[a-z])(?=[A-Z])")
+_NOT_RUN = re.compile(r"not run(: |, because |, since )")
+_LONG_VALUE = re.compile(r"^(.{60}).+")
+
+_VALUES_PER_CALL = 4
+
+
+def plain_reason(report: SagaReport) -> str:
+    """Why a saga has failed, if its cause says so in words that a customer can read; otherwise an empty text."""
+    if report.cause is None or was_revoked(report):
+        return ""
+    message = as_one_line(report.cause.for_customer(report.id).message).removesuffix(f" (reference: {report.id})")
+    reason = _SNAKE_CASE.sub(lambda name: _as_words(name[0]), _NOT_RUN.sub("", message)).rstrip(".")
+    # A customer can act on a limit, so that reason must not be lost for one word.
+    reason = reason.replace("per saga", "per request").replace("in a transaction", "per request")
+    undeclared_names = set(re.findall(r"[\w-]+", message)).intersection(report.cause.undeclared)
+    return "" if _CODE.search(reason) or _JARGON.search(reason) or undeclared_names else reason
+
+
+def _describe_steps(steps: Sequence[RecordedStep], tools: Toolset) -> dict[str, NoticeEffect]:
+    """Describe calls, by their keys: each with its first values, and those in which the calls of its tool differ."""
+    shared: dict[str, set[str]] = {}
+    calls: list[tuple[RecordedStep, JsonObject, list[str]]] = []
+    for step in steps:
+        args = {name: masked_json(value, name) for name, value in step.args.items()}
+        values = [*_plain_values(args)]
+        shared.setdefault(step.tool, set(values)).intersection_update(values)
+        calls.append((step, args, values))
+
+    described: dict[str, NoticeEffect] = {}
+    for step, args, values in calls:
+        distinctive = [value for value in values[_VALUES_PER_CALL:] if value not in shared[step.tool]]
+        shown = ", ".join(values[:_VALUES_PER_CALL] + distinctive[:_VALUES_PER_CALL])
+        default = f"{_as_words(step.tool)} ({shown})".removesuffix(" ()")
+        description = masked(declared_summary(step, tools) or default)
+        described[step.call.step_key] = NoticeEffect(tool=step.tool, args=args, description=description)
+    return described
+
+
+def _plain_values(value: JsonValue, name: str = "") -> Iterator[str]:
+    """Yield the values at any depth of some arguments. A number or a flag means nothing without its ``name``."""
+    if isinstance(value, dict):
+        for field, item in value.items():
+            yield from _plain_values(item, field)
+    elif isinstance(value, list):
+        for item in value:
+            yield from _plain_values(item, name)
+    elif value is True:
+        yield _as_words(name)
+    elif type(value) in {int, float}:
+        yield f"{_as_words(name)} {value}"
+    elif value and not _CODE.search(str(value)):
+        yield _LONG_VALUE.sub(r"\1…", " ".join(str(value).split()))
+
+
+def _as_words(name: str) -> str:
+    """``book_flight`` and ``bookFlight`` become "book flight"."""
+    return _WORD_BOUNDARY.sub(" ", name).strip().lower()

@@ -1,0 +1,124 @@
+# LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""What a customer reads after a rollback, and how an application writes that itself."""
+
+import uuid
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Countermand, Notice, Principal, SagaRolledBack, ToolRefused, compensable, read_only
+from tests.support.own_graphs import GO, THREAD, Desk, asks, says
+
+
+def fails(agent: Any) -> tuple[str, SagaRolledBack]:
+    """The notice of a run that is rolled back, without its reference, and the run's error."""
+    with pytest.raises(SagaRolledBack) as raised:
+        agent.invoke(GO)
+    state: Any = raised.value.state
+    text, reference = state["messages"][-1].text.split(" Reference: ")
+    assert reference == raised.value.report.id
+    return text, raised.value
+
+
+def in_german(notice: Notice) -> str:
+    return f"{notice.principal.user}, storniert: {', '.join(str(each.args['what']) for each in notice.cancelled)}"
+
+
+def test_a_call_in_doubt_is_uncertain_and_the_developer_learns_why(sagas: Countermand, desk: Desk) -> None:
+    text, error = fails(sagas.wrap(desk.agent("book:seat", "book:lost")))
+
+    assert text == (
+        "Your request was not completed (a step failed). Cancelled: book (seat). "
+        "May or may not be in effect: book (lost). A member of our team needs to look into this."
+    )
+    assert ("book(what='lost'): book is in doubt" in error.__notes__[-1], desk.booked) == (True, [])
+
+
+def test_effects_are_told_apart_without_code_urls_or_undeclared_tools(sagas: Countermand) -> None:
+    undone: list[str] = []
+
+    @compensable(undo=lambda call: undone.append(call.result), summary="{nights} nights in {city}")
+    def book_hotel(city: str, nights: int) -> str:
+        """Book a hotel."""
+        return f"{city} {nights}"
+
+    @compensable(undo=lambda call: undone.append(call.result))
+    def book_tour(hook: str, stops: list[str], seats: int) -> str:
+        """Book a tour."""
+        if not stops:
+            raise ToolRefused(f"409 for url {hook}")
+        return f"tour {seats}"
+
+    @tool
+    def write_note() -> str:
+        """Write a note."""
+        return "noted"
+
+    tours = [
+        asks("book_tour", hook="http://internal/hook", stops=[*stops], seats=seats)
+        for stops, seats in (("ABCD", 1), ("ABCD", 2), ("", 3))
+    ]
+    model = says(asks("write_note"), asks("book_hotel", city="Rome", nights=2), *tours, "Sorry.")
+
+    text, error = fails(sagas.wrap(create_agent(model, [write_note, book_hotel, book_tour])))
+
+    assert text == (
+        "Your request was not completed. Cancelled: 2 nights in Rome; book tour (A, B, C, D, seats 1); "
+        "book tour (A, B, C, D, seats 2). Other changes, if there were any, were not cancelled."
+    )
+    assert (undone, "write_note" in error.__notes__[-1]) == (["tour 2", "tour 1", "Rome 2"], True)
+
+
+def test_a_kept_run_names_its_effects_and_not_its_reads(sagas: Countermand, desk: Desk) -> None:
+    @read_only()
+    def look(what: str) -> str:
+        """Look something up."""
+        return what
+
+    agent = sagas.wrap(desk.agent("book:seat", "look:room", "!", tools=[look]), rollback="on_request")
+
+    turn = sagas.chat(sagas.serve(agent, name=uuid.uuid4().hex)).say("go")
+
+    assert turn.text.endswith(f"Still in effect: book (seat). Reference: {turn.saga.id}")
+    assert desk.booked == ["seat"]
+
+
+def test_the_application_writes_the_notice_for_its_user(sagas: Countermand, desk: Desk) -> None:
+    graph = desk.agent("book:seat", "book:car", checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, notice=in_german, principal=lambda _: Principal(user="ada"), on_rollback="return")
+
+    returned = agent.invoke(GO, THREAD)["messages"][-1]
+
+    assert returned.text == agent.get_state(THREAD).values["messages"][-1].text == "ada, storniert: seat"
+    assert desk.booked == []
+
+
+def test_so_it_does_for_a_served_turn_and_a_revocation(sagas: Countermand, desk: Desk) -> None:
+    model = says(asks("book", what="seat"), "Done.", asks("book", what="room"), asks("book", what="car"), "Sorry.")
+    written: list[tuple[str, str]] = []
+
+    def write(notice: Notice) -> str:
+        written.append((notice.event, in_german(notice)))
+        return in_german(notice)
+
+    with Countermand(desk.book, settings=sagas.settings, name=uuid.uuid4().hex) as own:
+        served = own.serve(own.wrap(create_agent(model, [desk.book]), notice=write), name="desk")
+        chat = own.chat(served, principal=Principal(user="ada"))
+        own.revoke(chat.say("a seat").saga.id, by="grace", reason="fraud")
+
+        assert (chat.say("a room and a car").text, desk.booked) == ("ada, storniert: room", [])
+    assert written == [("revoked", "ada, storniert: seat"), ("failed", "ada, storniert: room")]
+
+
+@pytest.mark.parametrize("texts", [{}, {"failed": None}, {"failed": " "}], ids=["raises", "none", "blank"])
+def test_a_function_without_a_text_loses_no_notice(
+    sagas: Countermand, desk: Desk, texts: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    text, _ = fails(sagas.wrap(desk.agent("book:seat", "book:car"), notice=lambda notice: texts[notice.event]))
+
+    assert text.endswith("(book: no cars left). Cancelled: book (seat). Nothing remains in effect.")
+    assert ("the default is used" in caplog.text, desk.booked) == (True, [])
