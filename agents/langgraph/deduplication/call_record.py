@@ -140,6 +140,7 @@ class CallRecord(BaseModel):
         fingerprint: The digest of the arguments; empty if they were invalid.
         description: The call with its arguments, for a model or a person.
         call_ids: The ids that models gave to the call and its repeats. They only connect it with their messages.
+        original_tool: The tool that the model has called, if a reviewer has changed that.
         is_pivot: The call is irreversible, and not queued.
         may_be_refused: A refusal rolls nothing back, by the tool's ``optional`` or its caller's ``rollback`` option.
         made: When the call was last made, by the clock that dates the run's checkpoints.
@@ -167,6 +168,7 @@ class CallRecord(BaseModel):
     digests: ArgumentDigests = Field(default_factory=ArgumentDigests)
     preceding: PrecedingCalls = Field(default_factory=PrecedingCalls)
     call_ids: tuple[str, ...] = ()
+    original_tool: str = ""
     is_pivot: bool = False
     may_be_refused: bool = False
 
@@ -294,6 +296,10 @@ class CallRecord(BaseModel):
     def link_to(self, preceding: PrecedingCalls) -> None:
         """Record the earlier calls to which a new call relates."""
         self.preceding = preceding
+
+    def replace_call_of(self, tool: str) -> None:
+        """Record that the call was made in place of a model's call of another tool."""
+        self.original_tool = tool
 
     def record_edit(self, original_fingerprint: str) -> None:
         """Record that a reviewer replaced the model's arguments."""

@@ -375,7 +375,7 @@ class GraphThread:
         # Without a reducer, a second write by that input would fail the run.
         if isinstance(self.graph.channels.get("messages"), LastValue):
             return
-        if update := await self.with_notices([(report, notice)], caller, begins_turn=True):
+        if update := await self.with_notices([(report, notice)], caller, ends_turn=True):
             await self._put_writes([("messages", update)], NO_TASK, caller)
 
     async def _put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
@@ -457,9 +457,14 @@ class GraphThread:
             self.checkpoint_id = at.get("configurable", {})["checkpoint_id"]
 
     async def with_notices(
-        self, notices: Sequence[tuple[SagaReport, str]], caller: WaitingCaller, *, begins_turn: bool
+        self,
+        notices: Sequence[tuple[SagaReport, str]],
+        caller: WaitingCaller,
+        *,
+        begins_turn: bool = False,
+        ends_turn: bool = False,
     ) -> Sequence[object]:
-        """Return an update of ``messages`` that inserts notices before the turn that a run continues or begins."""
+        """Return an update of ``messages`` that inserts notices before the current turn, or after one that ends."""
         channel = cast("Any", self.graph.channels.get("messages"))
         if channel is None:
             return []
@@ -475,7 +480,7 @@ class GraphThread:
         may_append = not unanswered_calls(messages)
         # After a breakpoint, an update has added the user's next message already.
         awaits_message = begins_turn and not any(isinstance(last, HumanMessage) for last in messages[-1:])
-        turn = len(messages) if awaits_message and may_append else last_turn(messages)
+        turn = len(messages) if (ends_turn or awaits_message) and may_append else last_turn(messages)
         wanted = [*messages[:turn], *added, *messages[turn:]]
         # Only the state's own reducer knows how its messages are replaced, so all ways are tried on a copy.
         for update in (added, [RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):

@@ -26,7 +26,7 @@ from langchain_core.messages import AIMessage, ToolCall, ToolMessage
 from langgraph.types import Command, Interrupt
 from pydantic_core import to_jsonable_python
 
-from countermand.agents.langgraph.deduplication.call_record import fingerprint_of
+from countermand.agents.langgraph.deduplication.call_record import CallRecord, fingerprint_of
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.internals import is_for_unknown_tool
 from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition
@@ -225,6 +225,8 @@ class CompletionTracker:
             self._remember_as_tool(requested)
             if requested.is_edited:
                 self._record_edit(requested)
+        else:
+            self._record_other_tool(call_id)
         self._close((name, call_id))
         if self._tools.is_handoff(name):
             # The second of two handoffs gets an error that its model never reads. Any agent can make up for it.
@@ -234,9 +236,23 @@ class CompletionTracker:
 
     def _record_edit(self, edited: _RequestedToolCall) -> None:
         """Let a call that a reviewer has edited replace its original, in case the model asks for that again."""
-        for record in self._call_log.calls_within(edited.graph.parent, edited.graph.name):
-            if edited.call["id"] in record.call_ids and record.position[-1].step == edited.graph.step:
-                record.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
+        for record in self._records_of(edited):
+            record.record_edit(fingerprint_of(self._arguments(edited.call, edited.graph)))
+
+    def _record_other_tool(self, call_id: str) -> None:
+        """Record that a reviewer's tool has answered a call. No message shows that if a handoff drops the answer."""
+        for original in self._open.copy().values():
+            if original.call["id"] == call_id and original.agent_node is None:
+                for record in self._records_of(original):
+                    record.replace_call_of(original.call["name"])
+
+    def _records_of(self, requested: _RequestedToolCall) -> list[CallRecord]:
+        """The calls that were made under a call's id, in the current superstep of its graph."""
+        graph = requested.graph
+        calls = self._call_log.calls_within(graph.parent, graph.name)
+        return [
+            each for each in calls if requested.call["id"] in each.call_ids and each.position[-1].step == graph.step
+        ]
 
     def read(self, messages: Sequence[object], graph: TrackedGraphRun, step: int) -> None:
         """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
@@ -330,6 +346,8 @@ class CompletionTracker:
     def _is_missing_effect(self, requested: _RequestedToolCall) -> bool:
         # Code that makes the call with the model's arguments need not add an answer to the messages.
         call = requested.call
+        if any(each.original_tool == call["name"] and call["id"] in each.call_ids for each in self._call_log.effects()):
+            return False
         has_succeeded = self._call_log.has_succeeded(call["name"], self._arguments(call, requested.graph))
         return self._has_effect(call, requested.graph) and not has_succeeded
 

@@ -61,6 +61,7 @@ from countermand.agents.langgraph.tracking.completion import AgentNode, Completi
 from countermand.agents.langgraph.tracking.handoff_guard import HandoffGuard, is_handoff_back
 from countermand.agents.langgraph.tracking.malformed_calls import reject_call
 from countermand.agents.langgraph.tracking.pauses import PauseTracker
+from countermand.agents.langgraph.transaction.rollback_notices import unanswered_calls
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.adapters.saga_tool import DECLARED, current_scope, error_in, message_in
 
@@ -280,6 +281,9 @@ class TaskTracker(GraphCallbackHandler):
         # A tool that another tool calls is not one of the calls in the model's message.
         if attempt and parent_run_id not in self._tool_names:
             self._assign_slot(attempt, name, kwargs.get("tool_call_id"), run_id)
+            if attempt.task.only_call and kwargs.get("tool_call_id") in unanswered_calls(attempt.task.messages):
+                # A reviewer may have changed the call's tool, which the task's input does not show.
+                attempt.task.only_call = name
 
         if DECLARED not in (metadata or {}):
             self._innermost_scope().record_undeclared(name)

@@ -60,6 +60,18 @@ ASYNC = User(is_async=True)
 FORGETFUL_TEAM = agent(4, Option.HANDOFF, Option.FORGETS, turn(5, call(6)))
 
 COMMITTED = {
+    **{
+        f"a middleware retries a call after its reviewer {edit}": Case(
+            agent(1, Option.RETRY, Option.REVIEW, edit, turn(2, call(3))), faults=error("after 3")
+        )
+        for edit in (Option.EDITS_ITEM, Option.EDITS_TOOL)
+    },
+    **{
+        f"a handoff drops the result of a call after its reviewer {edit}": Case(
+            agent(1, Option.HANDOFF, Option.MIXED, Option.UNLISTED, Option.REVIEW, edit, turn(2, call(3)))
+        )
+        for edit in (Option.EDITS_ITEM, Option.EDITS_TOOL)
+    },
     "a model corrects its first call, and its process crashes": Case(
         agent(1, turn(2, call(3)), turn(4, call(5)), turn(6, call(7))),
         User(durability="sync"),
@@ -214,6 +226,11 @@ COMMITTED = {
 }
 
 COMPENSATED = {
+    "a turn that has added no message is rolled back at its listener": Case(
+        graph(1, node(2, Option.OTHER_HANDLER, call(3))),
+        faults=error("after 3"),
+        chat=Chat(Listener.NODE, (Message("m"), Message("m")), is_flat=True),
+    ),
     "a release renames a paused node within a tool, and the agent then calls another tool": Case(
         agent(1, turn(2, delegate(3, graph(4, node(5, Option.BREAKPOINT, call(6))))), turn(7, call(8))),
         User(at_pause="release"),

@@ -354,6 +354,8 @@ class InProcessUser:
         self._last_questions: Sequence[Interrupt] = ()
         self._answered: list[object] = []
         self._earlier_receipts: set[str] = set()
+        self._resumed_at: object = None
+        self._has_failed = False
         self._processes: list[_OwnProcess] = []
         self._start_process(self._new_saver(()))
 
@@ -433,8 +435,15 @@ class InProcessUser:
         self._answered = []
         self._earlier_receipts = {*self._world.issued}
         graph = self._process.graph
-        if not (request.resumes and self._is_listening(waiting := graph.get_state(self._thread).interrupts)):
+        if not request.resumes:
             return new_input
+        state = graph.get_state(self._thread)
+        waiting = state.interrupts
+        # A turn that has failed within the paused task can't be resumed, although the thread may list an interrupt.
+        is_in_same_task = chat.listener is Listener.ENTRYPOINT or state.config == self._resumed_at
+        if not self._is_listening(waiting) or (self._has_failed and is_in_same_task):
+            return new_input
+        self._resumed_at = state.config
         if chat.listener is Listener.BREAKPOINT:
             self._world.trace.append(f"update_state({new_input})")
             graph.update_state(self._thread, new_input, as_node=LISTEN)
@@ -579,6 +588,7 @@ class InProcessUser:
 
     def _ending(self, result: Any, error: BaseException | None, *, has_thread: bool) -> Ending:
         self._world.trace.append(f"  raises {error!r:.300}" if error else "  returns")
+        self._has_failed = error is not None
         if error is None and self._case.chat:
             return self._end_of_turn(result or {})
         if error is None:
