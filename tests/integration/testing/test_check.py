@@ -17,6 +17,8 @@ from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import Runnable
 from langchain_core.tools import BaseTool, tool
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
 
 from countermand import (
     Call,
@@ -459,6 +461,27 @@ def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> 
     report = check(agent, *model.said, state=agency.state, faults=[InjectedFault.REFUSAL])
 
     assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
+    assert agency.rows == {}
+
+
+@pytest.mark.nightly
+def test_a_chat_that_waits_in_an_interrupt_gets_a_fault_in_each_turn() -> None:
+    agency = Agency()
+    book: Any = booking(agency)
+
+    def act(state: MessagesState) -> None:
+        book.invoke({"item": state["messages"][-1].text})
+
+    def listen(_state: MessagesState) -> dict[str, Any]:
+        return {"messages": [interrupt("Anything else?")]}
+
+    builder: Any = StateGraph(MessagesState)
+    builder.add_sequence([act, listen]).add_edge(START, "act").add_edge("listen", "act")
+    chat = Countermand(book, name="agency").wrap(builder.compile(), on_interrupt="commit")
+
+    report = check(chat, "flight", "hotel", state=agency.state)
+
+    assert {trial.step for trial in report.trials} == {"all", "1 book(item='flight')", "2 book(item='hotel')"}
     assert agency.rows == {}
 
 

@@ -29,7 +29,7 @@ VALUES: dict[str, st.SearchStrategy[object]] = {
 
 # An option that is not listed takes none of the values above: it needs a certain word, or the name of an argument.
 OPTIONS_THAT_TAKE = {
-    "boolean": "idempotent independent_undo interrupts_first outbox resumes sensitive trusted_output",
+    "boolean": "idempotent independent_undo interrupts_first optional outbox resumes sensitive trusted_output",
     "count": "max_attempts",
     "duration": "lands_within visible_within timeout",
     "text": "formerly locks provider summary version",

@@ -193,7 +193,7 @@ def test_a_fork_that_undoes_nothing_asks_for_no_approval(sagas: Countermand) -> 
     chat = chat_of(sagas)
     chat.say("keep:Rome postcard:Rome")
     assert "__interrupt__" not in chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")
-    assert (mailed, "Rome" in held, "postcard(what='Rome')" in chat.notices) == (["Rome", "Paris"], True, True)
+    assert (mailed, "Rome" in held, "postcard (Rome)" in chat.notices) == (["Rome", "Paris"], True, True)
 
 
 def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand) -> None:
