@@ -9,7 +9,7 @@ import uuid
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, NotRequired
+from typing import Annotated, Any, NotRequired, cast
 
 import pytest
 from langchain.agents import create_agent
@@ -386,7 +386,7 @@ async def test_an_entrypoint_holds_a_conversation(sagas: Countermand, desk: Desk
         return {"messages": messages(given["messages"])}
 
     graph = entrypoint()({"text": text, "messages": messages, "state": state}[takes])
-    chat = sagas.chat(serve(sagas, sagas.wrap(graph, on_interrupt="hold")))
+    chat = sagas.chat(serve(sagas, sagas.wrap(cast("Any", graph), on_interrupt="hold")))
 
     first, _ = await asyncio.gather(chat.asay("flight more"), decide(sagas, chat, granted=True, reason="taxi"))
     second = await chat.asay("hotel car")
