@@ -143,7 +143,8 @@ class ParallelCallOrder:
         """The call of the message that a tool's start belongs to."""
         same_named = [call for call in self.calls if call.name == name]
         if call_id is not None:
-            return next((call for call in same_named if call.call_id == call_id), None)
+            # A reviewer may have changed the call's tool.
+            return next((call for call in (*same_named, *self.calls) if call.call_id == call_id), None)
         # A hand-written tool node passes on no ids. We take the first call that has not begun, or else one that the
         # node may be trying again.
         for status in (ParallelCallStatus.EXPECTED, ParallelCallStatus.PAUSED, ParallelCallStatus.FAILED):

@@ -25,7 +25,14 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, Literal, Self, cast
 
-from langchain_core.messages import BaseMessage, HumanMessage, RemoveMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    HumanMessage,
+    RemoveMessage,
+    ToolMessage,
+    convert_to_messages,
+)
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple, PendingWrite
@@ -480,7 +487,13 @@ class GraphThread:
         may_append = not unanswered_calls(messages)
         # After a breakpoint, an update has added the user's next message already.
         awaits_message = begins_turn and not any(isinstance(last, HumanMessage) for last in messages[-1:])
-        turn = len(messages) if (ends_turn or awaits_message) and may_append else last_turn(messages)
+        if not (ends_turn or awaits_message):
+            turn = last_turn(messages)
+        elif may_append:
+            turn = len(messages)
+        else:
+            # The turn ends with the call of a tool that asks the user. The notice must follow the undone calls.
+            turn = max(index for index, message in enumerate(messages) if isinstance(message, AIMessage))
         wanted = [*messages[:turn], *added, *messages[turn:]]
         # Only the state's own reducer knows how its messages are replaced, so all ways are tried on a copy.
         for update in (added, [RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted):

@@ -97,7 +97,8 @@ def generate(seed: int, *, is_served: bool = False, rollback: RollbackMode = "on
             case = extend(case, draw)
     if draw.random() < 0.12:
         case = _with_outage(case, draw)
-    if draw.random() < 0.3 and case.program.has(Kind.AGENT):
+    has_models_call = any(part.kind is Kind.CALL and above[-1].kind is Kind.TURN for part, above in program.walk())
+    if draw.random() < 0.3 and has_models_call:
         case = _with_correction(case)
     return case
 
@@ -108,7 +109,9 @@ def generate_chat(seed: int, *, has_faults: bool, rollback: RollbackMode = "on_r
     listener = _pick(draw, dict.fromkeys(Listener, 2) | {Listener.NONE: 1})
     while True:
         case = generate(draw.getrandbits(32), rollback=rollback)
-        if not _fits(case.program, listener):
+        # Without a chat around it, a graph keeps the rounds and the joins of a turn that has failed.
+        keeps_state = listener is Listener.NONE and any(map(case.program.has, (Kind.LOOP, Kind.PARALLEL)))
+        if not _fits(case.program, listener) or (has_faults and keeps_state):
             continue
         case = _as_chat(case if has_faults else replace(case, faults=()), listener, draw)
         if has_faults or plain_turns(case):

@@ -274,7 +274,7 @@ class _Trial:
         ending = self._user.send(request)
         outcome = self._check(ending, message, reuses=reuses)
         was_stopped = outcome is Outcome.NEEDS_ATTENTION or (outcome is Outcome.KEPT and ending.error is not None)
-        if was_stopped and self._user.can_continue:
+        if was_stopped and self._user.can_continue and not self._user.has_ended_turn:
             # After its pivot, or if its calls were kept, a run may be taken to its end.
             self._is_revocable = False
             outcome = self._check(self._user.send(Request(None)), message, reuses=reuses)

@@ -60,6 +60,9 @@ ASYNC = User(is_async=True)
 FORGETFUL_TEAM = agent(4, Option.HANDOFF, Option.FORGETS, turn(5, call(6)))
 
 COMMITTED = {
+    "an e-mail waits for a call whose tool a reviewer has changed": Case(
+        agent(1, Option.REVIEW, Option.EDITS_TOOL, turn(2, call(3, "mail"), call(4)))
+    ),
     **{
         f"a middleware retries a call after its reviewer {edit}": Case(
             agent(1, Option.RETRY, Option.REVIEW, edit, turn(2, call(3))), faults=error("after 3")
@@ -226,6 +229,11 @@ COMMITTED = {
 }
 
 COMPENSATED = {
+    "a turn is rolled back while a tool asks the user": Case(
+        agent(1, turn(2, call(3, "book")), turn(4, call(5))),
+        faults=(Fault(Trouble.REFUSAL, PROVIDER, visit=2),),
+        chat=Chat(Listener.TOOL, (Message("m"), Message("m"))),
+    ),
     "a turn that has added no message is rolled back at its listener": Case(
         graph(1, node(2, Option.OTHER_HANDLER, call(3))),
         faults=error("after 3"),

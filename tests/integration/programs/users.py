@@ -384,6 +384,13 @@ class InProcessUser:
         since = takewhile(lambda saved: saved.checkpoint["id"] != self._before_request, self._saved())
         return any(last.message is None or saved.metadata.get("source") not in {"fork", "update"} for saved in since)
 
+    @property
+    def has_ended_turn(self) -> bool:
+        """Whether a chat's listener waits in a task of its own, so that nothing of the last turn is left to resume."""
+        if self._case.chat is None or self._case.chat.listener is Listener.ENTRYPOINT:
+            return False
+        return self._is_listening(self._process.graph.get_state(self._thread).interrupts)
+
     def checkpoints(self) -> list[str]:
         """The ids of the thread's checkpoints, the oldest first."""
         return [saved.checkpoint["id"] for saved in self._saved()][::-1]
@@ -597,6 +604,9 @@ class InProcessUser:
         messages = None
         if has_thread and self._case.program.kind is not Kind.ENTRYPOINT and not isinstance(error, Hang):
             messages = self._process.graph.get_state(self._thread).values.get("messages")
+        if messages and [call["name"] for call in getattr(messages[-1], "tool_calls", ())] == [LISTEN]:
+            # Nothing may come between that call and its answer.
+            messages = messages[:-1]
         return Ending(error, self._report_in(error), last_message=messages[-1] if messages else None)
 
     def _end_of_turn(self, result: dict[str, Any]) -> Ending:
@@ -656,6 +666,7 @@ class ChatUser:
     """Chats with a served graph, and answers its questions in the inbox."""
 
     can_continue = False
+    has_ended_turn = False
 
     def __init__(self, case: Case, world: World, sagas: Countermand) -> None:
         self.has_changed_program = False
