@@ -146,7 +146,9 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
 
     # After a failed turn, LangGraph's join of parallel branches would still count those that had finished.
     needs_subgraph = bool(case.faults) and program.has(Kind.PARALLEL)
-    needs_task = listener is Listener.ENTRYPOINT and _asks_in_own_node(program)
+    # If a subgraph of the listening task pauses, LangGraph may lose the message, and repeat an earlier turn instead.
+    has_paused_subgraph = any(part.kind in {Kind.GRAPH, Kind.AGENT} and part.pauses for part, _ in program.walk())
+    needs_task = listener is Listener.ENTRYPOINT and (_asks_in_own_node(program) or has_paused_subgraph)
     can_be_flat = listener not in {Listener.NONE, Listener.TOOL} and not (needs_subgraph or needs_task)
     is_flat = can_be_flat and draw.random() < 0.5
     if is_flat or listener is Listener.TOOL:
@@ -170,7 +172,8 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
         rollback=case.user.rollback,
         approvals=case.user.approvals,
     )
-    if listener is Listener.ENTRYPOINT and user.answers == "bare" and not all(each.resumes for each in messages[1:]):
+    may_get_new_input = case.faults or not all(each.resumes for each in messages[1:])
+    if listener is Listener.ENTRYPOINT and user.answers == "bare" and may_get_new_input:
         # After new input, LangGraph would give the last answer without an id to the next interrupt too.
         user = replace(user, answers="all")
     # Each fault moves to one of the first turns.

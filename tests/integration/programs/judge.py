@@ -177,6 +177,8 @@ class _Trial:
         self._carried: set[str] = set()
         self._stopped_saga = ""
         self._last_ending = Ending()
+        # The line of the trace at which a chat's current turn begins.
+        self._turn_begins_at = 0
 
     def run(self) -> Outcome:
         """Send the first request, and what follows it. Returns the first one's outcome. Raises ``_Wrong``."""
@@ -203,6 +205,7 @@ class _Trial:
             if result in {Outcome.NEEDS_ATTENTION, Outcome.KEPT} and message.text != THANKS:
                 continue
             world.begin_turn()
+            self._turn_begins_at = len(world.trace)
             outcome = self._deliver(Request(message.text, resumes=message.resumes), message.text)
             if plain:
                 _check_equal(plain[number], turn_of(self._last_ending, world))
@@ -431,7 +434,7 @@ class _Trial:
         raised_in_worker = self._case.user.is_served and cause is not None and cause.kind is CauseKind.ERROR
         if raised_in_worker and why.partition(":")[0] not in _EXPECTED_NAMES:
             raise _Wrong(Outcome.INTERNAL_EXCEPTION, why)
-        undos = [line for line in self._world.trace[-1:-8:-1] if "provider: undo" in line]
+        undos = [line for line in self._world.trace[self._turn_begins_at :][-7:] if "provider: undo" in line]
         was_undone = any(line.split()[-1] not in {"None", *self._revoked} for line in undos)
         if was_undone and ending.last_message and not is_notice(ending.last_message, NoticeKind.ROLLBACK):
             raise _Wrong(Outcome.FALSE_REPORT, f"its thread is not told of the rollback: {ending.last_message!r}")
