@@ -89,7 +89,8 @@ def receipts_in(state: Mapping[str, Any]) -> list[str]:
     """The receipts that a graph's code and its agents have got."""
     answers = [each for each in state.get("messages", ()) if isinstance(each, ToolMessage) and each.status != "error"]
     found = [*state.get("receipts", ()), *(word for answer in answers for word in answer.text.split())]
-    return [receipt for receipt in found if "#" in receipt]
+    # Only in plain LangGraph does a queued call have a receipt before the end.
+    return [receipt for receipt in found if "#" in receipt and not receipt.startswith("notify(")]
 
 
 def last_said(messages: Sequence[Any]) -> str:
