@@ -121,6 +121,9 @@ def generate_chat(seed: int, *, has_faults: bool, rollback: RollbackMode = "on_r
 def _fits(program: Part, listener: Listener) -> bool:
     if listener is Listener.TOOL:
         return program.kind is Kind.AGENT and not _asks_in_own_node(program)
+    if listener is Listener.ENTRYPOINT and program.has(Option.BREAKPOINT):
+        # At a breakpoint within it, LangGraph forgets the message that has resumed it.
+        return False
     return listener is Listener.NONE or (program.kind is Kind.ENTRYPOINT) == (listener is Listener.ENTRYPOINT)
 
 
