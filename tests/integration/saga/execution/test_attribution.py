@@ -297,6 +297,7 @@ def test_once_per_does_not_take_a_later_equal_order_for_a_cancelled_one(sagas: C
 
 def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Countermand) -> None:
     flights: dict[str, str] = {}
+    hotels: list[str] = []
 
     @compensable(undo=lambda _: None)
     def book(idempotency_key: str) -> None:
@@ -305,7 +306,7 @@ def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Counterman
 
     @compensable(
         undo=lambda _: flights.update(dict.fromkeys(flights, "cancelled")),
-        probe=lambda _: "booked" in flights.values() and ProbeResult(ProbeAnswer.INCOMPLETE),
+        probe=lambda _: "booked" in flights.values() and (hotels or ProbeResult(ProbeAnswer.INCOMPLETE)),
         **PROMPT,
     )
     def trip(what: str, step: StepContext) -> None:
@@ -313,6 +314,7 @@ def test_a_part_that_was_undone_is_booked_again_with_a_new_key(sagas: Counterman
         book.invoke({})
         if step.attempt == 1:
             raise TimeoutError(what)
+        hotels.append(what)
 
     assert (run(sagas, trip, uuid.uuid4().hex).state, [*flights.values()]) == ("committed", ["cancelled", "booked"])
 
@@ -406,7 +408,7 @@ def test_a_resend_that_is_still_incomplete_does_not_commit(sagas: Countermand) -
             raise TimeoutError(what)
         booked.add("hotel")
 
-    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("compensated", set())
+    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("compensating", set())
 
 
 def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) -> None:
