@@ -618,14 +618,14 @@ class StepCall:
         had_invalid_arguments = not record.fingerprint or record.has_invalid_id
         alternatives = None if had_invalid_arguments else record.traits.alternatives
         refusal_is_harmless = record.may_be_refused or self._is_read
+        if self._repeats_residual:
+            # A correction would be the very duplicate that was refused.
+            consequence = "" if refusal_is_harmless else " Any other calls since the user's message will be undone."
+            return f"\n\nTell the user so, and don't make it again in other words.{consequence}"
         if refusal_is_harmless or (not effects and alternatives is None):
             return ""
 
         undone = ", ".join(effects) or "any call that you make next"
-        if self._repeats_residual:
-            # A correction would invite the very duplicate that was refused.
-            return f"\n\nWithout it, this will be undone: {undone}. Don't tell the user that it is done."
-
         if alternatives is None:
             arguments = "the same or corrected arguments"
         elif alternatives:

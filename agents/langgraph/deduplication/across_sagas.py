@@ -317,8 +317,5 @@ class ResidualEffects:
         """Return why a call is refused as the repeat of an unresolved effect, or an empty string."""
         for step in self.calls:
             if _is_call(step, tool, args):
-                return (
-                    "the same request was made earlier, and may still be in effect. Don't make it again, not even in "
-                    f"other words. Tell the user that it is being checked, under the reference {step.call.saga_id}"
-                )
+                return f"an equal request may still be in effect, and is being checked as {step.call.saga_id}"
         return ""

@@ -112,7 +112,7 @@ async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     await page.get_by_role("button", name="Undo and send").click()
     await expect(page.locator(".turn-view > .remains").last).to_contain_text("Register domain route")
     # The order's reservation is not undone yet, so the very same one is refused, as it is under ``invoke``.
-    await expect(page.locator(".turn-view").last).to_contain_text("reserve_stock may still be in effect")
+    await expect(page.locator(".turn-view").last).to_contain_text("may still be in effect")
     await photograph("remains", ".remains")
     assert (await hosts(), (await served.world.operations()).count("inventory.reserve")) == (["paris"], 2)
 
