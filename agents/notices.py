@@ -253,7 +253,8 @@ _JARGON = re.compile(
 _SNAKE_CASE = re.compile(r"(?<!\S)[a-z]+(_[a-z]+)+(?![\w@])")
 _WORD_BOUNDARY = re.compile(r"[_.-]+|(?<=[a-z])(?=[A-Z])")
 _NOT_RUN = re.compile(r"not run(: |, because |, since )")
-_LONG_VALUE = re.compile(r"^(.{60}).+")
+_LONG_VALUE = re.compile(r"^(.{30}).+(.{30})$")
+"""Both ends are kept, since paths and ids often differ only in their last characters."""
 
 _VALUES_PER_CALL = 4
 
@@ -303,7 +304,7 @@ def _plain_values(value: JsonValue, name: str = "") -> Iterator[str]:
     elif type(value) in {int, float}:
         yield f"{_as_words(name)} {value}"
     elif value and not _CODE.search(str(value)):
-        yield _LONG_VALUE.sub(r"\1…", " ".join(str(value).split()))
+        yield _LONG_VALUE.sub(r"\1…\2", " ".join(str(value).split()))
 
 
 def _as_words(name: str) -> str:

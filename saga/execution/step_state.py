@@ -185,6 +185,7 @@ class ForwardCallState:
         has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
         had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
         partly_done: The tool or its probe reported that the call had only a part of its effect.
+        may_be_replayed: The call has succeeded without its whole effect, after the undo of a part and a resend.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         probe_unavailable: The latest probe failed, but a later one may succeed.
         recovery: What reports show while forward recovery waits for a fault to pass.
@@ -201,6 +202,7 @@ class ForwardCallState:
     has_lost_attempt: bool = False
     had_request_in_transit: bool = False
     partly_done: bool = False
+    may_be_replayed: bool = False
     not_called: bool = False
     probe_unavailable: bool = False
     recovery: PendingStep | None = None
@@ -224,6 +226,10 @@ class ForwardCallState:
         """Record that an unanswered attempt was not rejected, and whether its worker went silent."""
         self.had_request_in_transit = True
         self.has_lost_attempt |= is_lost
+
+    def suspect_replay(self) -> None:
+        """Record that a provider may have replayed its response for a part that was undone."""
+        self.may_be_replayed = True
 
     def record_partial_effect(self) -> None:
         """Record that a probe has found only a part of the effect, whose rest may still land."""

@@ -70,6 +70,11 @@ async def undo_step(
         _finish_attempt(ledger, step, f"operator:{completion.by}")
         return
 
+    if step.forward.may_be_replayed and actor == "executor":
+        step.undo.fail("a part was undone before, and another undo could refund it twice: check it at the provider")
+        _finish_attempt(ledger, step, actor)
+        return
+
     # If another step has found its calling process gone, this undo need not wait for that process again.
     of_same_process = [other for other in ledger.steps if other.call.queue == step.call.queue]
     step.client.record_liveness(is_unreachable=any(other.client.is_unreachable for other in of_same_process))

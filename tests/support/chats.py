@@ -50,7 +50,8 @@ class Chat:
         """The results of the branch's calls, without those of which a notice says that they were undone."""
         results = [message.text for message in self.messages if message.type == "tool" and message.status == "success"]
         notices = self.notices
-        return sorted(what for what in results if f"({what})" not in notices)
+        # A notice leaves out the middle of a long value.
+        return sorted(what for what in results if f"({what})" not in notices and f"…{what[-30:]})" not in notices)
 
     def act(self, action: str, text: str, place: int) -> None:
         """Say a text, edit or regenerate the message at a place, or approve; if that is not possible, say the text."""

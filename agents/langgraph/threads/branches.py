@@ -33,6 +33,7 @@ from countermand.agents.langgraph.threads.thread import (
     MERGED,
     GraphThread,
     StartingCheckpoint,
+    later_sagas_of,
     saga_ref_of,
     without_repeats,
 )
@@ -131,8 +132,8 @@ async def branches(
             if checkpoint_id != ancestor:
                 # Any update seen so far was applied to an older checkpoint, so its time does not count.
                 known_until = None
-                if saga_ref:
-                    found.others.setdefault(saga_ref.saga, checkpoint_id)
+                for saga_id in (*later_sagas_of(saved), saga_ref.saga) if saga_ref else ():
+                    found.others.setdefault(saga_id, checkpoint_id)
                 continue
 
             ancestor = (saved.parent_config or {}).get("configurable", {}).get("checkpoint_id")
@@ -434,13 +435,16 @@ class ThreadUpdater:
             return False
 
         paused_nodes = {position[:1] for position in end.paused}
-        if is_rolled_back and any(effect.position[:1] in paused_nodes for effect in call_log.effects()):
+        has_calls_within = any(effect.position[:1] in paused_nodes for effect in call_log.effects())
+        if is_rolled_back and has_calls_within:
             # That node would continue with the results of undone calls, and no notice reaches its own state. So the
             # thread needs new input, whose first interrupt must not get this turn's message again.
             await self.thread.clear_resume_value(caller)
             return False
 
         saga_ref = origin.saga_ref.model_copy(update={"has_ended_turn": True, "settled_calls": end.last_calls})
+        if has_calls_within:
+            saga_ref = saga_ref.model_copy(update={"committed_within": origin.checkpoint_id})
         await self.thread.revise_saga_ref(origin, saga_ref, call_log.dump_for_next_turn(end.paused, saga_id), caller)
         return True
 

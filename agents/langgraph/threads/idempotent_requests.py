@@ -107,6 +107,8 @@ class RequestDeduplicator:
             await self._resume_once(thread, origin.saga_ref, request, caller)
         elif request is not None:
             await transaction.claim(request, caller)
+            if origin and origin.saga_ref.has_ended_turn:
+                self.resumed_by.append(_name_of_message(request))
 
         if transaction.original_outcome is None:
             return None
@@ -143,6 +145,9 @@ class RequestDeduplicator:
         """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
         transaction = self._transaction
         given = self._start.input
+        if request is not None and saga_ref.has_ended_turn:
+            # The next turn is a request of its own, whether its message comes as an answer or as new input.
+            return False
         answers_interrupt = getattr(given, "resume", None) is not None
         if answers_interrupt:
             return True
@@ -195,6 +200,10 @@ class RequestDeduplicator:
             self.resumed_by.append(request.name)
             names.append(request.name)
 
+        if request and await is_open(self._transaction, saga_ref):
+            # A copy of the message that began a turn must not answer a question within a turn.
+            names.append(_name_of_message(request))
+
         if thread.checkpoint_id and self.undoes:
             # A duplicate would fork at that checkpoint and revoke the first saga, so also identify it by its content.
             answer_at_checkpoint = [thread.checkpoint_id, self._start.input]
@@ -222,6 +231,10 @@ class RequestDeduplicator:
 
         why = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
         raise CountermandError(f"the request was not repeated: its saga {saga_id} {why}")
+
+
+def _name_of_message(request: IdempotentRequest) -> str:
+    return digest([request.name, request.content])[-24:]
 
 
 def _as_state(output: Any, keys: str | Sequence[str]) -> dict[str, Any]:  # noqa: ANN401

@@ -122,6 +122,7 @@ class ResumeClaim:
 
     def __init__(self, transaction: Transaction, thread: GraphThread, given: object) -> None:
         self.input = given
+        self._command = cast("Command[Any]", given)
         self.checkpoint = ""
         self.left_unanswered: set[str] = set()
         self._transaction = transaction
@@ -163,14 +164,17 @@ class ResumeClaim:
         digests = await caller.call(self._digests, None)
         self._check_against(log, digests)
 
+        is_duplicate = self._duplicates == self._answers.keys()
         if has_waited or is_late:
             # Without its id, the answer would go to whichever interrupt comes next.
             self.input = replace(self._command, resume=self._answers)
-            is_duplicate = self._duplicates == self._answers.keys()
             if is_duplicate and (outcome := await self._first_outcome(origin, log, caller, has_sagas=has_sagas)):
                 return outcome
         if self.checkpoint != origin.checkpoint_id:
             await self._write_claim(origin, digests, caller)
+        if is_duplicate and origin.revisions and log.open_claim is None:
+            # The failed turn has stored its message. A chat within one task would take this copy for the next one.
+            self.input = None
         return None
 
     async def release(
@@ -199,10 +203,6 @@ class ResumeClaim:
             await self._write(self.checkpoint, uuid.uuid4(), _RELEASE, record, caller)
         except Exception as problem:  # noqa: BLE001 - the claim expires, and the run's outcome must reach its caller
             logger.info("a run could not release its claim on thread %s: %r", self._thread.id, problem)
-
-    @property
-    def _command(self) -> "Command[Any]":
-        return cast("Command[Any]", self.input)
 
     async def _answers_in_input(self, origin: StartingCheckpoint, caller: WaitingCaller) -> dict[str, object]:
         """The input's answers, by interrupt id. Empty if it has none, or if LangGraph will reject it as ambiguous."""

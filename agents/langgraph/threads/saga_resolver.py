@@ -227,6 +227,17 @@ class SagaResolver:
                 f"{thread.checkpoint_id}: take a config from get_state_history()"
             )
 
+        if (
+            origin
+            and origin.is_named
+            and origin.saga_ref.committed_within == origin.checkpoint_id
+            and self.input is None
+        ):
+            raise CountermandError(
+                "a run from this checkpoint would repeat turns that have committed within one node: send new input, "
+                "or let the chat wait in a node of the outermost graph"
+            )
+
         newest = thread.start or ""
         # An update of an older checkpoint becomes the thread's newest, so a run may fork without naming one.
         may_fork = thread.checkpoint_id or (origin and origin.edits)
@@ -373,10 +384,11 @@ class SagaResolver:
         return saga_ref
 
     async def _address_resume_value(self, origin: StartingCheckpoint, caller: WaitingCaller) -> None:
-        """Key an approval's resume value by its interrupt id, so that no ``interrupt()`` of the task consumes it."""
+        """Key an approval or a turn's message by its interrupt id, so that no other ``interrupt()`` consumes it."""
         # After ``_withdraw_text_approvals``, a task lists no interrupt. A second "yes" then makes ``addressed`` raise.
         has_withdrawn_approval = not all(origin.listed.values())
-        if not (has_withdrawn_approval or any(map(is_approval, origin.interrupts))):
+        is_in_chat = origin.revisions and origin.is_paused_here and len(origin.interrupts) == 1
+        if not (has_withdrawn_approval or is_in_chat or any(map(is_approval, origin.interrupts))):
             return
         if isinstance(self.input, Command):
             self.input = addressed(self.input, origin.interrupts)
@@ -509,6 +521,7 @@ class SagaResolver:
             since=self.since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self._deduplicator.resumed_by)[-REMEMBERED:],
+            committed_within=before.committed_within,
             settled_calls=before.settled_calls if self._is_resuming else (),
             answered_at=answered_at[-_REMEMBERED_ANSWERS:],
         )

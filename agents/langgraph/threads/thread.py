@@ -105,6 +105,7 @@ class CheckpointSagaRef(FrozenModel):
         resumed_by: The digests of the idempotency keys with which the thread was resumed.
         answered_at: The last checkpoints at which the run got answers. They have the digests of those answers.
         has_ended_turn: Whether the saga has ended at the run's pause.
+        committed_within: The last checkpoint whose paused node has made calls that were committed at such a pause.
         settled_calls: The ids of the calls with which the messages ended at the last such pause.
     """
 
@@ -121,6 +122,7 @@ class CheckpointSagaRef(FrozenModel):
     resumed_by: tuple[str, ...] = ()
     answered_at: tuple[str, ...] = ()
     has_ended_turn: bool = False
+    committed_within: str = ""
     settled_calls: tuple[str, ...] = ()
 
 
@@ -135,6 +137,11 @@ class _SagaRefRevision(FrozenModel):
 def _revisions_of(saved: CheckpointTuple) -> list[_SagaRefRevision]:
     written = [value for _, channel, value in saved.pending_writes or [] if channel == _REVISION]
     return sorted(map(_SagaRefRevision.model_validate_json, written), key=lambda revision: revision.number)
+
+
+def later_sagas_of(saved: CheckpointTuple) -> list[str]:
+    """The sagas of the turns that have begun or ended at a checkpoint, the newest first."""
+    return [revision.saga_ref.saga for revision in reversed(_revisions_of(saved))]
 
 
 def without_repeats(*saga_ids: str) -> tuple[str, ...]:

@@ -274,7 +274,7 @@ async def test_after_random_edits_the_provider_has_exactly_the_branchs_effects(t
         undone = " ".join(message["content"] for message in messages if message.get("additional_kwargs"))
         results = [m["content"] for m in messages if m["type"] == "tool" and m["content"].endswith(".booked")]
         known = [
-            name for name in (Path(result).name.partition(".")[0] for result in results) if f"/{name}'" not in undone
+            name for name in (Path(result).name.partition(".")[0] for result in results) if f"/{name})" not in undone
         ]
         assert trip.files("booked") == sorted(known), (no, action, calls)
     assert trip.files("cancelled")

@@ -395,7 +395,7 @@ def test_a_half_landed_bulk_write_has_each_row_once(sagas: Countermand, resumes:
     assert (report.state, rows) == ("committed", ["a", "b", "c"])
 
 
-def test_a_resend_that_is_still_incomplete_does_not_commit(sagas: Countermand) -> None:
+def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Countermand) -> None:
     booked: set[str] = set()
 
     @compensable(
@@ -408,7 +408,7 @@ def test_a_resend_that_is_still_incomplete_does_not_commit(sagas: Countermand) -
             raise TimeoutError(what)
         booked.add("hotel")
 
-    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("compensating", set())
+    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("needs_attention", {"hotel"})
 
 
 def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) -> None:

@@ -2,7 +2,8 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """``on_interrupt``: a pause ends a turn and commits, or holds its saga open."""
 
-from collections.abc import Callable
+import uuid
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -15,8 +16,15 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
-from countermand import Countermand, CountermandError, SagaRolledBack
+from countermand import Countermand, CountermandError, IdempotencyError, Policy, SagaRolledBack
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, asks, chain
+
+
+@pytest.fixture
+def sagas(sagas: Countermand, desk: Desk) -> Iterator[Countermand]:
+    """An application with keys of its own, which can revoke the desk's bookings."""
+    with Countermand(desk.book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        yield own
 
 
 def listen(_state: MessagesState) -> dict[str, Any]:
@@ -126,7 +134,6 @@ def test_a_chat_goes_on_after_a_turn_that_was_rolled_back(sagas: Countermand, de
 
 
 def test_the_next_turn_learns_of_a_revocation(sagas: Countermand, desk: Desk) -> None:
-    sagas.add(desk.book)
     chat = sagas.wrap(with_node(assistant(desk)), on_interrupt="commit")
     report = sagas.report(chat.invoke(first("book:taxi"), THREAD))
     assert report is not None
@@ -174,3 +181,70 @@ def test_a_named_breakpoint_commits(sagas: Countermand, desk: Desk) -> None:
 
     assert desk.booked == ["taxi", "taxi"]
     assert notices(chat.get_state(THREAD).values) == 1
+
+
+def keyed(key: str) -> Any:
+    return {"configurable": {**THREAD["configurable"], "idempotency_key": key}}
+
+
+@SHAPES
+def test_a_redelivered_message_books_once_in_any_form(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]
+) -> None:
+    chat = sagas.wrap(shape(assistant(desk)), on_interrupt="commit")
+
+    chat.invoke(first("book:taxi"), keyed("m1"))
+    with pytest.raises(IdempotencyError):
+        chat.invoke(Command(resume="book:taxi"), keyed("m1"))
+    for _delivery in range(2):
+        chat.invoke(Command(resume="book:room"), keyed("m2"))
+    with pytest.raises(IdempotencyError):
+        chat.invoke(first("book:room"), keyed("m2"))
+
+    assert desk.booked == ["room", "taxi"]
+
+
+def test_a_redelivered_message_answers_no_approval(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.wrap(with_node(assistant(desk)), policy=Policy(approvals={"book": "always"}), on_interrupt="commit")
+    chat.invoke(first(" "), THREAD)
+
+    asked, asked_again = (chat.invoke(Command(resume="book:room"), keyed("m2")) for _delivery in range(2))
+    chat.invoke(Command(resume={"decisions": [{"type": "approve"}]}), keyed("m2"))
+
+    assert asked["__interrupt__"][0].id == asked_again["__interrupt__"][0].id
+    assert desk.booked == ["room"]
+
+
+@SHAPES
+@pytest.mark.parametrize("retry", [None, Command(resume="book:room")])
+def test_a_turn_that_is_retried_after_an_outage_books_once(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any], retry: Any
+) -> None:
+    outages: list[Exception] = []
+
+    def connect(_state: MessagesState) -> None:
+        if outages:
+            raise outages.pop()
+
+    chat = sagas.wrap(shape(chain(connect, assistant(desk))), on_interrupt="commit")
+    chat.invoke(first("book:taxi"), keyed("m1"))
+    outages.append(ConnectionError())
+
+    with pytest.raises(ConnectionError):
+        chat.invoke(Command(resume="book:room"), keyed("m2"))
+    chat.invoke(retry, keyed("m2"))
+
+    assert desk.booked == ["room", "taxi"]
+
+
+def test_a_fork_accounts_for_all_turns_within_a_subgraph(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.wrap(in_subgraph(assistant(desk)), on_interrupt="commit", on_fork="undo")
+    chat.invoke(first("book:taxi"), THREAD)
+    chat.invoke(Command(resume="book:room"), THREAD)
+    paused, *_, start = chat.get_state_history(THREAD)
+
+    with pytest.raises(CountermandError, match="would repeat turns"):
+        chat.invoke(None, paused.config)
+    chat.invoke(first("book:train"), start.config)
+
+    assert desk.booked == ["train"]
