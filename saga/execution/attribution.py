@@ -102,9 +102,7 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
         probed = await _report_second_effect(step, result, probed)
         if probed.answer is ProbeAnswer.INCOMPLETE:
             step.fail(CallOutcome.UNKNOWN, CauseKind.UNKNOWN, "it was resent, and its probe still finds only a part")
-            step.forward.record_partial_effect()
-            if step.call.undone_parts:
-                step.forward.suspect_replay()
+            step.record_found_part()
             return False
     is_visible = probed.answer is ProbeAnswer.LANDED
     if baseline is not None:
@@ -120,7 +118,9 @@ async def _report_second_effect(step: SagaStep, result: JsonObject, probed: Prob
         # The probe has failed, or may not show the effect of the resend yet.
         with suppress(asyncio.CancelledError):
             await workflow.sleep(step.tool.visible_within, summary=f"has step {step.no} landed twice?")
-        probed = await _probe_once(step)
+        again = await _probe_once(step)
+        if again is not _CANNOT_TELL or probed.answer is not ProbeAnswer.INCOMPLETE:
+            probed = again
 
     second = _second_effect(step, result, probed)
     if second is not None:

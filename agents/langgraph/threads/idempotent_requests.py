@@ -147,7 +147,8 @@ class RequestDeduplicator:
         given = self._start.input
         if request is not None and saga_ref.has_ended_turn:
             # The next turn is a request of its own, whether its message comes as an answer or as new input.
-            return False
+            # Only the copy of an answer within an earlier turn is not.
+            return request.name in saga_ref.resumed_by
         answers_interrupt = getattr(given, "resume", None) is not None
         if answers_interrupt:
             return True

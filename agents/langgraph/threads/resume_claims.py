@@ -172,9 +172,10 @@ class ResumeClaim:
                 return outcome
         if self.checkpoint != origin.checkpoint_id:
             await self._write_claim(origin, digests, caller)
-        if is_duplicate and origin.revisions and log.open_claim is None:
+        if is_duplicate and origin.revisions and not is_late and log.open_claim is None:
             # The failed turn has stored its message. A chat within one task would take this copy for the next one.
-            self.input = None
+            # An id that matches no interrupt only continues the run. None would replay a checkpoint that is named.
+            self.input = replace(self._command, resume={uuid.uuid4().hex: True})
         return None
 
     async def release(

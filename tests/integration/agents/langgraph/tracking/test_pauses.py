@@ -248,3 +248,20 @@ def test_a_fork_accounts_for_all_turns_within_a_subgraph(sagas: Countermand, des
     chat.invoke(first("book:train"), start.config)
 
     assert desk.booked == ["train"]
+
+
+@SHAPES
+def test_a_redelivered_approval_is_no_message_and_approves_nothing_later(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]
+) -> None:
+    policy = Policy(approvals={"book": "always"})
+    chat = sagas.wrap(shape(assistant(desk)), policy=policy, on_interrupt="commit")
+    approve: Any = Command(resume={"decisions": [{"type": "approve"}]})
+    chat.invoke(first("book:taxi"), THREAD)
+
+    for _delivery in range(2):
+        chat.invoke(approve, keyed("yes"))
+    chat.invoke(Command(resume="book:room"), THREAD)
+    chat.invoke(approve, keyed("yes"))
+
+    assert desk.booked == ["taxi"]
