@@ -373,7 +373,7 @@ class ForwardRecovery:
     async def _undo_part(self) -> bool:
         """Undo the part of the effect that the probe finds, and return whether the recovery can continue."""
         step = self._step
-        step.record_found_part()
+        step.forward.record_partial_effect()
         self._has_undone_part = True
         try:
             await undo_step(self._ledger, step)
@@ -616,7 +616,7 @@ class ForwardRecovery:
             step.fail(CallOutcome.UNKNOWN, fault.cause, fault.message)
         if self._probed is not None:
             if self._probed.answer is ProbeAnswer.INCOMPLETE:
-                step.record_found_part()
+                step.forward.record_partial_effect()
             record_probe(step, self._probed, unanswered_since=self._hidden_until - step.window)
         # The caller can't continue without a result, so a call that has landed without one has to be undone.
         if step.forward.outcome is CallOutcome.DONE and step.forward.result is None:

@@ -361,12 +361,6 @@ class SagaStep:
         """Record what tells the call's effect from equal ones. The next activity's input makes this durable."""
         self.call = self.call.model_copy(update={"baseline": baseline})
 
-    def record_found_part(self) -> None:
-        """Record that the probe finds only a part of the effect. If one was undone before, a person has to decide."""
-        self.forward.record_partial_effect()
-        if self.call.undone_parts:
-            self.forward.suspect_replay()
-
     def count_undone_part(self) -> None:
         """Record that the next attempt follows the undo of a part, so that its inner calls and undo get new keys."""
         self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})

@@ -185,7 +185,7 @@ class ForwardCallState:
         has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
         had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
         partly_done: The tool or its probe reported that the call had only a part of its effect.
-        may_be_replayed: The effect is incomplete again, after the undo of a part and a resend.
+        may_be_replayed: The call has succeeded without its whole effect, after the undo of a part and a resend.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         probe_unavailable: The latest probe failed, but a later one may succeed.
         recovery: What reports show while forward recovery waits for a fault to pass.

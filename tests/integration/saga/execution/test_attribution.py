@@ -395,8 +395,7 @@ def test_a_half_landed_bulk_write_has_each_row_once(sagas: Countermand, resumes:
     assert (report.state, rows) == ("committed", ["a", "b", "c"])
 
 
-@pytest.mark.parametrize("status", [200, 504])
-def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Countermand, status: int) -> None:
+def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Countermand) -> None:
     booked: set[str] = set()
 
     @compensable(
@@ -408,7 +407,6 @@ def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Counterman
             booked.add("flight")
             raise TimeoutError(what)
         booked.add("hotel")
-        respond(status)
 
     assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("needs_attention", {"hotel"})
 

@@ -124,10 +124,8 @@ class Outcome:
         declared = scenario.declaration
         if declared.key:
             return self._ends_in_time(order)
-        halves = sum(fault.kind == "half" for fault in order.faults)
-        # Only one part is undone. A second could be a replay of the first, and is left to a person.
-        parts_to_undo = 0 if declared.irreversible else 1
-        if declared.probe is None or (halves > parts_to_undo and not declared.resumes):
+        is_partial = any(fault.kind == "half" for fault in order.faults)
+        if declared.probe is None or (is_partial and declared.irreversible and not declared.resumes):
             return False
         if declared.probe == "key":
             return self._ends_in_time(order)
