@@ -8,9 +8,11 @@ The state of a batch workflow is only the starting point, because its lines' sag
    ended. They also outlive the workflow's history.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
+from itertools import pairwise
 from typing import NamedTuple
 
 from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus, WorkflowHandle
@@ -102,6 +104,8 @@ async def read_snapshot(client: Client, batch_id: str) -> BatchSnapshot:
         state = await _with_started_lines(client, state, started)
         state = state.model_copy(update={"paused": await _why_paused(client, run) or state.paused})
     state = with_changes(state, await read_changes(client, state, lines))
+    # A new workflow finds the lines to hold back by itself, since a corrected file may give them other users.
+    state = state.model_copy(update={"users": {index: user for index in state.running if (user := lines[index].user)}})
     return BatchSnapshot(state, lines, run, [line.saga.id for line in started if line.is_cancelling])
 
 
@@ -158,16 +162,31 @@ async def _find_started(client: Client, state: BatchState, lines: Sequence[Batch
         return [_StartedLine(*attempt, saga) for attempt, saga in zip(attempts.items(), sagas, strict=True) if saga]
 
     started = await describe([*state.running])
-    # Lines start in the order of the queue, and a start that is under way takes a slot. So after as many lines
-    # without a saga as there are slots, no later line has one.
-    queue = state.queue
+    successors = _successors([*state.running, *state.queue], lines)
+    # Lines that follow no other start in the order of the queue, and a start that is under way takes a slot. So after
+    # as many of them without a saga as there are slots, no later one has a saga.
+    queue = sorted({*state.queue} - {*successors.values()})
     slots = state.settings.concurrency
     for first in range(0, len(queue), slots):
         found = await describe(queue[first : first + slots])
         if not found:
             break
         started += found
+
+    reached = {*state.running, *(line.line_index for line in started)}
+    while found := await describe([successors[index] for index in reached if index in successors]):
+        started += found
+        reached = {line.line_index for line in found}
     return started
+
+
+def _successors(indexes: Sequence[int], lines: Sequence[BatchLine]) -> dict[int, int]:
+    """Map each of these lines to the next one of its user, which can only start after it."""
+    by_user = defaultdict[str, list[int]](list)
+    for index in indexes:
+        if user := lines[index].user:
+            by_user[user].append(index)
+    return dict(pair for of_user in by_user.values() for pair in pairwise(of_user))
 
 
 # What the lines' records know.

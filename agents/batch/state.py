@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from operator import not_
 from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field, PlainSerializer, PlainValidator, TypeAdapter
@@ -243,6 +244,7 @@ class BatchState(FrozenModel):
         again: The indexes before ``next`` that are queued.
         next: All lines from this index onward are queued.
         running: The saga of each running line, by its index.
+        users: The users that running lines name, and those of the queued lines held back behind them, by index.
         waits: What running lines wait for, by their sagas.
         ended: The attempts that have ended.
         omitted: The indexes of the lines that the latest file does not have.
@@ -258,6 +260,7 @@ class BatchState(FrozenModel):
     again: tuple[int, ...] = ()
     next: int = 0
     running: dict[int, str] = Field(default_factory=dict[int, str])
+    users: dict[int, str] = Field(default_factory=dict[int, str], exclude_if=not_)
     waits: dict[str, BatchLineWait] = Field(default_factory=dict[str, BatchLineWait])
     ended: EndedField = Field(default_factory=EndedAttempts)
     omitted: tuple[int, ...] = ()

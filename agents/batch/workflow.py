@@ -6,6 +6,9 @@ the running lines first. Their sagas outlive the run that has started them, and 
     run 1    starts lines 0 to 499; 498 and 499 are still running    passes on next=500, running={498: ..., 499: ...}
     run 2    waits for 498 and 499, and starts 500, 501, ...
 
+Lines that name the same user run one at a time, since they may share a cart. A line whose user is busy is held back,
+without a slot, and later lines pass it.
+
 The workflow takes no commands. To pause a batch, a client terminates it, which needs no worker. To resume or change the
 batch, a client starts it again with another state: see ``client.py``.
 """
@@ -37,6 +40,9 @@ _ENDED_PER_QUERY = 5_000
 
 _SHORTEST_STREAK = 5
 """The fewest lines in a row whose failures pause a batch by default."""
+
+_MAX_HELD = 5_000
+"""The most lines that are held back, which bounds the state. No further line passes them until one has started."""
 
 _LONGEST_LINE = timedelta(days=365)
 
@@ -71,9 +77,11 @@ class BatchWorkflow:
         # These are the fields of ``BatchState`` that change.
         self._limit = start.settings.limit
         self._paused = start.paused
-        self._again = deque(start.again)
+        self._held = {index: start.users[index] for index in start.again if index in start.users}
+        self._again = deque(index for index in start.again if index not in self._held)
         self._next = start.next
         self._running = dict(start.running)
+        self._running_users = {index: user for index, user in start.users.items() if index in start.running}
         self._waits = dict(start.waits)
         self._ended = start.ended
         self._failed = start.failed
@@ -123,7 +131,16 @@ class BatchWorkflow:
     # When lines are started.
 
     def _has_queued_lines(self) -> bool:
-        return bool(self._again) or self._next < self._start.batch.lines
+        return bool(self._held or self._again) or self._next < self._start.batch.lines
+
+    def _next_index(self) -> int | None:
+        """The first queued line that is not known to wait for its user, if any."""
+        busy = set(self._running_users.values())
+        for index, user in self._held.items():
+            if user not in busy:
+                return index
+        index = self._again[0] if self._again else self._next
+        return index if index < self._start.batch.lines and len(self._held) < _MAX_HELD else None
 
     def _is_idle(self) -> bool:
         """Whether no line is running, and none will be started."""
@@ -134,15 +151,13 @@ class BatchWorkflow:
         # Taking a line over costs more than starting it, so a run starts more lines than it passes on.
         is_full = self._started_in_run >= max(self._settings.lines_per_run, 2 * self._settings.concurrency)
         # The lines that a run takes over can make its history long. Without a line of its own, it would loop forever.
-        is_long = self._started_in_run > 0 and workflow.info().is_continue_as_new_suggested()
+        is_long = bool(self._pages) and workflow.info().is_continue_as_new_suggested()
         return self._is_idle() or is_full or is_long
 
     def _may_start(self) -> bool:
-        if self._paused or not self._has_queued_lines():
-            return False
         # Above ``MAX_WAITING``, a waiting line keeps its slot, which bounds the number of running sagas.
         slots_in_use = len(self._running) - min(len(self._waits), MAX_WAITING)
-        return slots_in_use < self._settings.concurrency
+        return not self._paused and slots_in_use < self._settings.concurrency and self._next_index() is not None
 
     def _pause(self, reason: str) -> None:
         # With no line left to start, a pause would prevent nothing.
@@ -162,15 +177,25 @@ class BatchWorkflow:
     # One line.
 
     async def _start_next_line(self) -> None:
-        index = self._again[0] if self._again else self._next
-        line = await self._line(index)
-        if self._paused:
-            # A line has failed while the page was read.
+        """Start the next line, or hold it back if another line of its user is running."""
+        if (index := self._next_index()) is None:
             return
-        if self._again:
+        line = await self._line(index)
+        if self._paused or index != self._next_index():
+            # While the page was read, a line has failed, or has made way for an earlier one.
+            return
+        if index in self._held:
+            del self._held[index]
+        elif self._again:
             self._again.popleft()
         else:
             self._next += 1
+
+        if line.user:
+            if line.user in self._running_users.values():
+                self._held[index] = line.user
+                return
+            self._running_users[index] = line.user
 
         saga = saga_id(self._start.batch.id, line, self._attempt_at(index))
         self._running[index] = saga
@@ -241,6 +266,7 @@ class BatchWorkflow:
         async def record_outcome() -> None:
             outcome = line_outcome_of(await result, served_tools())
             self._waits.pop(self._running.pop(index), None)
+            self._running_users.pop(index, None)
             self._ended.extend([EndedAttempt(index, self._attempt_at(index), outcome.state)])
             self._money = self._money.plus(outcome.money)
             self._streak = self._streak.after(outcome.reason)
@@ -256,9 +282,10 @@ class BatchWorkflow:
             update={
                 "settings": self._settings.model_copy(update={"limit": self._limit}),
                 "paused": self._paused,
-                "again": tuple(self._again),
+                "again": (*self._held, *self._again),
                 "next": self._next,
                 "running": dict(self._running),
+                "users": self._running_users | self._held,
                 "waits": dict(self._waits),
                 "ended": self._ended,
                 "failed": self._failed,

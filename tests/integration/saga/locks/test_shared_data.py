@@ -6,7 +6,7 @@ from contextvars import Context
 
 import pytest
 
-from countermand import Countermand, CountermandError, SagaRolledBack, ToolRefused
+from countermand import Countermand, CountermandError, Principal, SagaRolledBack, ToolRefused
 from countermand.testing import until
 from tests.support.own_graphs import GO, Desk, chain, with_deadline
 
@@ -60,3 +60,28 @@ async def test_sagas_take_turns_with_a_recovery_deadline_of_zero(sagas: Counterm
         await running
 
     assert desk.made == ["first", "second"]
+
+
+async def test_only_the_runs_of_one_customer_take_turns_at_that_customers_cart(sagas: Countermand) -> None:
+    desk = Desk(locks="cart:{principal.user}")
+    saga_ids = {user: asyncio.Future[str]() for user in ("ada", "bob")}
+
+    async def shop(user: str, what: str) -> None:
+        async with sagas.transaction(principal=Principal(user=user)) as saga:
+            saga_ids[user].set_result(saga.id)
+            await desk.book.ainvoke({"what": what})
+
+    async def is_waiting() -> bool:
+        with suppress(CountermandError):
+            return bool((await sagas.areport(await saga_ids["ada"])).lock_waits)
+        return False
+
+    async with sagas.transaction(principal=Principal(user="ada")):
+        await desk.book.ainvoke({"what": "ada's lamp"})
+        second_run = asyncio.create_task(shop("ada", "ada's rug"), context=Context())
+        await until(is_waiting)
+        await asyncio.create_task(shop("bob", "bob's vase"), context=Context())
+        await desk.book.ainvoke({"what": "ada's checkout"})
+    await second_run
+
+    assert desk.made == ["ada's lamp", "bob's vase", "ada's checkout", "ada's rug"]
