@@ -18,6 +18,7 @@ from typing import Literal
 from pydantic import JsonValue
 
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import masked, masked_json
 from countermand.saga.model.reports import (
@@ -224,8 +225,12 @@ def _effects_by_list(
             places[step.key, step.tool] = "cancelled"
         elif calls_stay and _may_have_effect(step, tools):
             places[step.key, step.tool] = "uncertain" if step.key in unanswered else "remaining"
+    list_by_status = _LIST_BY_STATUS
+    if any(each.conflict == NOT_UNDOABLE for each in report.residuals):
+        # The customer must not be promised a refund for goods that have shipped.
+        list_by_status = {**_LIST_BY_STATUS, ResidualStatus.WAITING: "remaining"}
     for each in report.residuals:
-        places[each.key, each.tool] = "uncertain" if each.key in unanswered else _LIST_BY_STATUS[each.status]
+        places[each.key, each.tool] = "uncertain" if each.key in unanswered else list_by_status[each.status]
 
     lists = defaultdict[str, list[NoticeEffect]](list)
     for (key, tool), place in places.items():

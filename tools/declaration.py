@@ -4,6 +4,7 @@ What a saga can do about a call that got no response depends on how these functi
 declaration says so, and the default assumes the least::
 
     undo_by="values"        the undo runs only once a result or the probe shows that the call had its effect
+    undo_by="id"            it also runs again if it may have missed an effect that its provider did not show yet
     undo_by="reference"     it also cancels a pending call
     undo_by="key"           it also runs for a call without a response, and again in case that call lands late
     undo_by="fenced_key"    likewise, but once: the provider rejects a call that arrives after its undo
@@ -24,6 +25,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from countermand.saga.model.errors import BrokenCallback, ToolDeclarationError, ToolRefused
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.lock_names import declared_locks
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.policy import Money
@@ -43,12 +45,11 @@ from countermand.tools.call import Call, call_of
 from countermand.tools.classifier import OutcomeClassifier
 from countermand.tools.matches import Matches, Quantity
 from countermand.tools.options import AllOptions, Callback
-from countermand.tools.restorable.creations import with_guarded_undo
 from countermand.tools.restorable.objects import ObjectReader
 from countermand.tools.restorable.updates import with_restore
 from countermand.tools.results import ResultSerializer, held_result
 
-_CALLBACKS = ("undo", "probe", "read", "write", "delete", "sets", "price", "owns")
+_CALLBACKS = ("undo", "undoable", "probe", "read", "write", "delete", "sets", "price", "owns")
 
 # The options that a ``ToolSpec`` keeps under their own names.
 _VALUES = (
@@ -77,7 +78,7 @@ _MAY_BE_ANOTHER_CALL = (
     "its probe can't tell the call from an equal effect that may have existed before: check it at the provider"
 )
 
-_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price", "write": "read"}
+_NEEDS = {"probe_by": "probe", "paid_by": "purchase", "purchase": "price"}
 """The options that would do nothing without another one."""
 
 
@@ -124,12 +125,11 @@ def complete(bare: ToolSpec, options: AllOptions, classifier: OutcomeClassifier)
         tool = _with_price(tool, price, classifier)
     if owns := options.get("owns"):
         tool = _with_owns(tool, owns, classifier)
-    if read := options.get("read"):
-        reader = ObjectReader(classifier.callback("read", read), options.get("version"))
-        if write := options.get("write"):
-            tool = with_restore(tool, reader, write, options, classifier)
-        else:
-            tool = with_guarded_undo(tool, reader, classifier.results)
+    if "read" in options and "write" in options:
+        reader = ObjectReader(classifier.callback("read", options["read"]), options.get("version"))
+        tool = with_restore(tool, reader, options["write"], options, classifier)
+    if undoable := options.get("undoable"):
+        tool = _with_undoable(tool, undoable, classifier)
     return tool
 
 
@@ -171,7 +171,7 @@ def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: Out
     run = classifier.callback("undo", function)
 
     async def undo(step: StepContext, args: BaseModel, recorded: BaseModel | None) -> UndoResult:
-        if step.undo_reference is not None and undo_by == "values":
+        if step.undo_reference is not None and undo_by in {"values", "id"}:
             # This undo has returned ``Pending`` before. Calling it again could make a second refund. So the wait ends
             # only with a ``StepCompletion``: a report from outside, such as the provider's webhook.
             raise StillPending(Pending(reference=step.undo_reference, deadline=HEAL_FOR))
@@ -187,9 +187,30 @@ def _with_undo(tool: ToolSpec, function: Callback, undo_by: str, classifier: Out
         undo=undo,
         undo_name=f"{tool.name}.{name if name.isidentifier() else 'undo'}",
         undoes_by_key=is_by_key,
+        undoes_by_id=undo_by == "id",
         undoes_by_reference=undo_by == "reference",
         rejects_late_calls=undo_by == "fenced_key",
     )
+
+
+def _with_undoable(tool: ToolSpec, function: Callback, classifier: OutcomeClassifier) -> ToolSpec:
+    """Attach a user's check that an effect may still be undone."""
+    if tool.probe is None and (tool.undoes_by_key or tool.undoes_by_reference):
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: its undo also runs without a result, so undoable= needs probe= to find the effect"
+        )
+    run = classifier.callback("undoable", function)
+
+    async def undoable(step: StepContext, args: BaseModel, recorded: BaseModel | None) -> bool:
+        answer = await run(_with_result(call_of(args, step), recorded, classifier.results))
+        if not isinstance(answer, bool):
+            # The status "shipped" is true, and so is the text of an error.
+            raise BrokenCallback(
+                for_developer("its undoable has failed", f"return a bool, not {type(answer).__name__}")
+            )
+        return answer
+
+    return replace(tool, undoable=undoable)
 
 
 def _with_result(call: Call, recorded: BaseModel | None, results: ResultSerializer) -> Call:

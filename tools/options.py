@@ -158,15 +158,16 @@ class CompensableOptions(ProbeOptions, total=False):
     """The further keyword arguments of ``compensable``.
 
     Attributes:
-        undo_by: How the undo finds the effect: by ``values``, the default; or without a result, by ``key``,
-            ``fenced_key`` or ``reference``.
+        undo_by: How the undo finds the effect: by ``values``, the default; by an ``id`` that is never used again; or
+            without a result, by ``key``, ``fenced_key`` or ``reference``.
         independent_undo: Whether the undo is safe in any order, as releasing a card hold is.
-        read: Returns the object that the call has created, or None. The undo runs only while that is unchanged.
+        undoable: Returns whether the effect may still be undone: "the order has not shipped". Every step is asked
+            before the first undo, and one False leaves the saga whole.
     """
 
-    undo_by: Literal["values", "key", "fenced_key", "reference"]
+    undo_by: Literal["values", "id", "key", "fenced_key", "reference"]
     independent_undo: bool
-    read: Callback | None
+    undoable: Callback | None
 
 
 class RestorableOptions(EffectOptions, total=False):
@@ -177,11 +178,13 @@ class RestorableOptions(EffectOptions, total=False):
             Without it, a lost response needs a person.
         delete: Deletes the object. Pass it if the call may create the object.
         version: The field with the object's ETag. ``write`` and ``delete`` must raise if ``call.version`` is stale.
+        undoable: Returns whether the old values may still be restored: "the order has not shipped".
     """
 
     sets: Callback | None
     delete: Callback | None
     version: _Name | None
+    undoable: Callback | None
 
 
 class IrreversibleOptions(ProbeOptions, total=False):
@@ -198,6 +201,7 @@ class AllOptions(CompensableOptions, RestorableOptions, IrreversibleOptions, tot
     """What any of the decorators may have been given."""
 
     undo: Callback
+    read: Callback
     write: Callback
 
 

@@ -51,7 +51,7 @@ _FIXES = {
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo= or write=, which leaves the call's effect; an undo by key needs that key to be sent",
     "others": "{}: its undo changes more than its call did: undo only that effect, or raise ToolRefused on a conflict",
-    "erases": "{}: its undo erases a person's change: declare it restorable, or pass a read= that shows this change",
+    "erases": "{}: its undo erases a person's change: declare it restorable, or declare undoable=",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: pass it to Countermand(...) or sagas.add(...)",
     "results": "{}: its declaration misjudges its errors: add the lines below",

@@ -4,6 +4,7 @@ Each function that a tool declares becomes an activity. A tool ``book`` may have
 
     book            makes the call
     (its undo)      undoes the call; one undo may serve several tools
+    book.undoable   asks whether the call may still be undone
     book.probe      asks the provider whether the call took effect
     book.read       reads the object that the call is about to update
     book.preview    says what a revocation's undo would find
@@ -19,7 +20,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import BrokenExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -41,10 +42,12 @@ from countermand.saga.execution.results import (
 from countermand.saga.execution.undo_verification import (
     check_environment,
     finds_effect,
+    recheck_by_probe,
     undo_without_result,
     verified_undo,
     verify_restore,
 )
+from countermand.saga.execution.undoable import check_undoable
 from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
@@ -68,6 +71,7 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
     read_name,
     undo_activity_name,
+    undoable_name,
 )
 from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import UndoPreview
@@ -153,10 +157,12 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = 
         if tool.undo:
             made[undo_activity_name(tool)] = _undo(tool, tool.undo, pipeline)
             made[preview_name(tool.name)] = _preview(tool, pipeline)
+        if tool.undoable:
+            made[undoable_name(tool)] = _undoable(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.
         if tool.probe or tool.effect is EffectKind.READ:
             made[probe_name(tool)] = _probe(tool, pipeline)
-        if tool.tracking and tool.tracking.before:
+        if tool.tracking:
             made[read_name(tool)] = _read(tool, tool.tracking.before, pipeline)
         if tool.price:
             made[price_name(tool)] = _price(tool, tool.price, pipeline)
@@ -208,7 +214,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
                 await _confirm_refusal(refusal, tool, call, args, pipeline)
             raise
 
-    # A tool with ``read=`` has ``tracking``. If its call has succeeded, its object is read in the same activity.
+    # A restorable tool has ``tracking``. If its call has succeeded, its object is read in the same activity.
     if tool.tracking is None or output.result is None or output.failure is not None:
         return output
     snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
@@ -389,51 +395,78 @@ def _marked_as_expected(error: Exception, *further_details: object) -> Applicati
     )
 
 
+@dataclass(frozen=True)
+class _CallToUndo:
+    """What the functions of a tool get for an undo. ``result`` is None if the call got no response."""
+
+    call: StepContext
+    args: BaseModel
+    result: JsonObject | None
+
+
+async def _load_call(step: UndoInput, tool: ToolSpec) -> _CallToUndo | None:
+    """Load the call that an undo is for. Returns None if a later call has found its effect gone."""
+    await check_environment(step.call)
+    if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
+        return None
+    stored = StepPayloads(step.args, step.result, step.snapshot)
+    if step.left_out is not None:
+        # They were too large for the activity's input, so they are read from the saga's history.
+        stored = await load_payloads(activity.client(), step.call, step.tool, step.left_out)
+    return _CallToUndo(_this_attempt(step.call, stored.snapshot), recorded_args(tool, stored.args), stored.result)
+
+
+def _undoable(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
+    """The activity that looks ahead to a call's undo. It fails with a conflict if the tool objects."""
+
+    @activity.defn(name=undoable_name(tool))
+    async def undoable(step: UndoInput) -> None:
+        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, tool.undo_timeout, step.call)):
+            if loaded := await _load_call(step, tool):
+                await check_undoable(tool, loaded.call, loaded.args, loaded.result)
+
+    return undoable
+
+
 async def _undo_step(
     step: UndoInput, tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline
 ) -> UndoOutput:
     """Run a step's undo, and say what evidence there is that its effect is gone."""
     async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
-        await check_environment(step.call)
         await _check_not_restored(step.call)
-        if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
+        loaded = await _load_call(step, tool)
+        if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
-
-        stored = StepPayloads(step.args, step.result, step.snapshot)
-        if step.left_out is not None:
-            # They were too large for the activity's input, so they are read from the saga's history.
-            stored = await load_payloads(activity.client(), step.call, step.tool, step.left_out)
-        args = recorded_args(tool, stored.args)
-        call = _this_attempt(step.call, stored.snapshot)
-        result = stored.result
+        call, args, result = loaded.call, loaded.args, loaded.result
         answered = result is not None
+        is_recheck = step.check is not None
 
+        if await _must_ask(step, tool, loaded):
+            await check_undoable(tool, call, args, result)
         if tool.is_restorable:
             # This undo writes the snapshot back, so it needs neither a result nor a probe.
             undone = await compensate(call, args, None)
             return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
 
         if result is None:
-            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=step.check is not None)
+            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
+        elif is_recheck and (settled := await recheck_by_probe(tool, call, args)):
+            return settled
         else:
             undo = partial(compensate, call, args, recorded_result(tool, result))
-        if answered and stored.snapshot is not None and stored.snapshot.has_after:
-            # This undo reads the object itself, which replaces the probe. Skip the recheck if the created object is
-            # already deleted: a recheck could delete a new object with the same id.
-            undone = await undo()
-            return UndoOutput(effective=undone.effective, evidence="verified")
-        if answered and step.check is not None and await finds_effect(tool, call, args) is False:
-            return UndoOutput(effective=False, evidence="verified")
         output = await verified_undo(
-            tool,
-            undo,
-            call,
-            args,
-            answered=answered,
-            last_recheck=step.is_last_recheck,
-            is_recheck=step.check is not None,
+            tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
         )
     return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _must_ask(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> bool:
+    """Whether an attempt at an undo asks ``undoable``, which could take the work of an earlier one for an obstacle."""
+    is_under_way = step.call.undo_reference is not None
+    if tool.undoable is None or step.is_forced or is_under_way:
+        return False
+    is_first = loaded.call.attempt == 1 and step.check is None
+    return is_first or await finds_effect(tool, loaded.call, loaded.args, only_own=True) is not False
 
 
 async def _is_revoked(call: StepContext) -> bool:
@@ -553,33 +586,29 @@ def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
             await check_environment(step.call)
             call = step.call.model_copy(update={"snapshot": step.snapshot})
             args = recorded_args(tool, step.args)
+            try:
+                await check_undoable(tool, call, args, step.result)
+            except UndoConflict as objection:
+                return UndoPreview(objection=str(objection))
             if tool.preview is not None:
-                result = None if step.result is None else recorded_result(tool, step.result)
-                return await tool.preview(call, args, result)
+                return await tool.preview(call, args)
 
             is_found = await finds_effect(tool, call, args)
-            return UndoPreview(has_looked=is_found is not None, is_gone=is_found is False)
+            return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
 
     return preview
 
 
 async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPipeline) -> bool:
-    """Whether a tool's ``read`` or its probe misses a finished call's effect. Raises if one of them fails."""
+    """Whether a tool's probe misses a finished call's effect. Raises if the probe fails."""
     snapshot = step.snapshot
-    was_read = snapshot is not None and snapshot.has_after
-    changed_nothing = snapshot is not None and was_read and snapshot.before == snapshot.after
-    if step.result is None or (tool.probe is None and not was_read) or (tool.is_restorable and changed_nothing):
+    changed_nothing = snapshot is not None and snapshot.has_after and snapshot.before == snapshot.after
+    if step.result is None or tool.probe is None or changed_nothing:
         return False
     async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT)):
         await check_environment(step.call)
         call = step.call.model_copy(update={"snapshot": snapshot})
-        args = recorded_args(tool, step.args)
-        # "Not found" counts only if ``read`` has found the object before. An update's probe is its ``read``.
-        creation = tool.tracking if was_read and not tool.is_restorable else None
-        result = recorded_result(tool, step.result) if creation else None
-        if creation and result is not None and await creation.after(call, args, result) is None:
-            return True
-        return await finds_effect(tool, call, args, only_own=True) is False
+        return await finds_effect(tool, call, recorded_args(tool, step.args), only_own=True) is False
 
 
 async def _committed_step(given: PreviewInput) -> RecordedStep:

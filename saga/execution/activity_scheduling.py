@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
@@ -40,6 +40,7 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
     read_name,
     undo_activity_name,
+    undoable_name,
 )
 from countermand.saga.model.default_timeouts import (
     CALL_TIMEOUT,
@@ -370,6 +371,7 @@ def _undo_input(step: SagaStep, attempt: int, *, spent: bool, overwrite: str | N
         left_out=given.left_out,
         check=step.undo.recheck,
         before_resend=step.forward.outcome is None,
+        is_forced=step.undo.is_forced,
     )
 
 
@@ -398,30 +400,43 @@ async def call_undo(
         overwrite: The fingerprint of a conflict that an operator has decided to overwrite.
         is_reported: Whether the saga's caller has the report of the rollback already.
     """
-    if attempt is None:
-        max_attempts = UNDO_ATTEMPTS
-        overall_timeout = step.tool.undo_timeout + _CALLER_WAITS
-    else:
-        max_attempts = 1
-        overall_timeout = None
     activity_id = f"{STEP}{step.no}:undo"
     if step.undo.recheck:
         activity_id += ":check"
 
-    undo = partial(
+    undo: Callable[..., Awaitable[UndoOutput]] = partial(
         workflow.execute_activity,
         undo_activity_name(step.tool),
         _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
         result_type=UndoOutput,
         activity_id=activity_id,
         summary=f"undo of step {step.no}, {step.tool.name}",
-        start_to_close_timeout=step.tool.undo_timeout + step.tool.rate_wait,
-        schedule_to_close_timeout=overall_timeout,
-        heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(max_attempts, first_pause=timedelta(seconds=0.5)),
-        cancellation_type=_WAIT,
+        **_undo_limits(step, is_single_attempt=attempt is not None),
     )
     return await _preferring_caller(step, undo)
+
+
+async def call_undoable(step: SagaStep, *, is_single_attempt: bool) -> None:
+    """Ask whether a step may still be undone. Raises ``ActivityError``, with a conflict if it may not."""
+    ask = partial(
+        workflow.execute_activity,
+        undoable_name(step.tool),
+        _undo_input(step, 1, spent=False, overwrite=None, is_reported=False),
+        summary=f"can step {step.no} still be undone?",
+        **_undo_limits(step, is_single_attempt=is_single_attempt),
+    )
+    await _preferring_caller(step, ask)
+
+
+def _undo_limits(step: SagaStep, *, is_single_attempt: bool) -> dict[str, Any]:
+    """The timeouts and retries of an undo's activity."""
+    return {
+        "start_to_close_timeout": step.tool.undo_timeout + step.tool.rate_wait,
+        "schedule_to_close_timeout": None if is_single_attempt else step.tool.undo_timeout + _CALLER_WAITS,
+        "heartbeat_timeout": HEARTBEAT_TIMEOUT,
+        "retry_policy": _retries(1 if is_single_attempt else UNDO_ATTEMPTS, first_pause=timedelta(seconds=0.5)),
+        "cancellation_type": _WAIT,
+    }
 
 
 async def _preferring_caller(step: SagaStep, execute: Callable[..., Awaitable[T]]) -> T:

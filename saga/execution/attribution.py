@@ -103,8 +103,6 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
         if probed.answer is ProbeAnswer.INCOMPLETE:
             step.fail(CallOutcome.UNKNOWN, CauseKind.UNKNOWN, "it was resent, and its probe still finds only a part")
             step.forward.record_partial_effect()
-            if step.call.undone_parts:
-                step.forward.suspect_replay()
             return False
     is_visible = probed.answer is ProbeAnswer.LANDED
     if baseline is not None:

@@ -48,7 +48,7 @@ from countermand.saga.model.reports import (
 )
 from countermand.saga.model.serialization import canonical
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import ID_PATTERN, FrozenModel, ProbeAnswer, SagaOptions, Text
+from countermand.saga.model.types import ID_PATTERN, CallOutcome, FrozenModel, ProbeAnswer, SagaOptions, Text
 from countermand.saga.model.workflow_helpers import uninterrupted, wait_until
 from countermand.saga.notifications import Notification, notify, this_hour
 
@@ -83,8 +83,8 @@ class ResidualAction(StrEnum):
         OVERWRITE: In a conflict, undo the call all the same, unless the values have changed again.
         DONE_BY_HAND: Vouch that the effect is gone; this requires a reason. It fails while the tool's probe finds it.
         GIVE_UP: Leave the effect in place; this requires a reason.
-        ACCEPT: Count a saga that has stopped after an irreversible step as committed, with all its steps; this
-            requires a reason.
+        ACCEPT: Count a saga as committed, with all its steps, if it has stopped because one of them is irreversible or
+            can no longer be undone; this requires a reason.
     """
 
     RETRY = "retry"
@@ -245,14 +245,15 @@ class ResidualsWorkflow:
         """Let other sagas change an object while its conflict waits for an operator, which may take days.
 
         Only the steps of tools that read their object can allow that. Their undos compare the values again, and so
-        would notice another saga's change.
+        would notice another saga's change. So can the finished steps of a saga that stays whole, like a committed one.
         """
         waiting = waiting_undos(self._steps)
         unlocked: list[SagaStep] = []
         for step in self._held:
             # A step is stopped by its own conflict, or by that of the step which it waits for.
             blocker = waiting.get(step, step)
-            if blocker.undo.conflict is not None and step.tool.reads_first:
+            stays_whole = blocker.undo.holds_saga and step.forward.outcome is CallOutcome.DONE
+            if stays_whole or (blocker.undo.conflict is not None and step.tool.is_restorable):
                 unlocked.append(step)
         self._ledger.locks.release(unlocked)
 
@@ -336,6 +337,7 @@ class ResidualsWorkflow:
         # The escalation must precede the operator's decision in the audit log.
         self._record_escalations()
         self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
+        held_saga = step.undo.holds_saga
         detail = await self._carry_out(decision, step, actor)
 
         is_resolved = step not in self._unresolved()
@@ -346,7 +348,7 @@ class ResidualsWorkflow:
         self._unlock_conflicts()
 
         # A step that only awaits a recheck is unresolved, but needs no further decision.
-        needs_no_decision = is_resolved or not step.may_be_in_effect
+        needs_no_decision = is_resolved or not step.may_be_in_effect or (held_saga and not step.needs_operator)
         decided = ResidualDecisionResult(decision=decision, settled=needs_no_decision, detail=detail)
         self._decisions.append(decided)
         return decided
@@ -372,6 +374,12 @@ class ResidualsWorkflow:
 
     async def _undo_again(self, step: SagaStep, actor: str, *, overwrites: bool) -> str:
         """Run a step's undo for an operator who waits, and return a message that says how it ended."""
+        if step.undo.holds_saga:
+            step.undo.release_saga(is_forced=overwrites)
+            if step in waiting_undos(self._steps):
+                self._escalated.discard(step)
+                return "the rollback continues" if overwrites else "the rollback continues if the tool agrees now"
+
         # Otherwise the step was undone already, and only awaits a recheck.
         if step.may_be_in_effect:
             await undo_step(self._ledger, step, actor=actor, overwrites=overwrites)
@@ -396,7 +404,7 @@ class ResidualsWorkflow:
             step.undo.give_up()
 
         # The earlier undos keep waiting: what stays may depend on their steps, as a credit does on its debit.
-        blocked = [str(other.no) for other in waiting_undos(self._steps) if other.no < step.no]
+        blocked = [str(other.no) for other in waiting_undos(self._steps) if other.no < step.no or step.undo.holds_saga]
         message = "given up: it remains in effect"
         if blocked:
             message += f"; these steps are not undone until you decide them too: {', '.join(blocked)}"
@@ -422,14 +430,21 @@ class ResidualsWorkflow:
         return self.report().saga
 
     def _is_intact(self) -> bool:
-        """Whether the saga has stopped after its pivot, and nothing of it was undone since. Only then can it commit."""
-        if not self._ledger.pivoted or self._revoked:
+        """Whether a step that can't be undone has stopped the saga, and no other was undone. It can then commit."""
+        if self._revoked:
             return False
-        return all(step.undo.status is CompensationStatus.NONE and step not in self._given_up for step in self._held)
+        if any(step.undo.holds_saga for step in self._held):
+            done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
+            return not self._given_up and all(step.undo.no is None and not step.was_undone for step in done)
+        return self._ledger.pivoted and all(
+            step.undo.status is CompensationStatus.NONE and step not in self._given_up for step in self._held
+        )
 
     def _accept(self) -> None:
         """Count the saga as committed. Its steps are then no residuals, and need no locks."""
         self._accepted = True
+        for step in self._held:
+            step.undo.reset()
         self._ledger.locks.release(self._held)
 
     @workflow.signal(name="countermand.reopen")
@@ -497,8 +512,8 @@ class ResidualsWorkflow:
         """Raise ``ApplicationError``, which names the alternatives, if a choice is not possible for a step."""
         if choice is ResidualAction.ACCEPT and not self._is_intact():
             raise ApplicationError(
-                "--accept needs a saga that has stopped after an irreversible step, with no step undone, given up or "
-                "revoked: use --retry, --done-by-hand or --give-up"
+                "--accept needs a saga that has stopped at a step that can't be undone, with no step undone, "
+                "given up or revoked: use --retry, --done-by-hand or --give-up"
             )
         if choice in {ResidualAction.KEEP, ResidualAction.OVERWRITE} and step.undo.conflict is None:
             raise ApplicationError(f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up")

@@ -163,7 +163,7 @@ async def undo_in_reverse(ledger: SagaLedger) -> None:
     unfinished: list[SagaStep] = []
     for step in to_undo:
         is_blocked = step in waiting_undos([step, *unfinished])
-        if is_blocked:
+        if is_blocked or step.undo.holds_saga:
             unfinished.append(step)
             continue
         await undo_step(ledger, step)

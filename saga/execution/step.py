@@ -164,11 +164,13 @@ class SagaStep:
 
         The key changes only if an earlier undo found nothing or was reverted, since the provider would repeat its
         response to the old key. After an undo that had its effect, another key could refund twice.
+
+        That includes the undo of a part. Say a charge was refunded before the resend, and its provider has replayed the
+        charge for that resend. So the next undo gets a new key only once the whole effect is known to exist.
         """
         suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
         if self.call.undone_parts:
-            # The call was resent after the undo of a part, so this undo is for another effect.
-            suffix += f":resend:{self.call.undone_parts}"
+            suffix = f"{suffix}:resend" if self.forward.outcome is CallOutcome.DONE else ""
         if self.undo.reverted_at:
             suffix += f":{self.undo.reverted_at.isoformat()}"
         return undo_key_of(self.call.step_key, suffix)
@@ -243,6 +245,12 @@ class SagaStep:
         return self.forward.outcome is CallOutcome.UNKNOWN or (
             self.undo.recheck is not None and self.forward.has_unanswered_attempt
         )
+
+    @property
+    def must_be_asked(self) -> bool:
+        """True if the step's ``undoable`` has to say yes before its saga's next undo. An undo under way asks itself."""
+        is_ahead = self.undo.status is CompensationStatus.PENDING and self.undo.no is None
+        return is_ahead and self.tool.undoable is not None and not (self.undo.is_allowed or self.undo.is_forced)
 
     @property
     def is_being_rechecked(self) -> bool:
@@ -362,7 +370,7 @@ class SagaStep:
         self.call = self.call.model_copy(update={"baseline": baseline})
 
     def count_undone_part(self) -> None:
-        """Record that the next attempt follows the undo of a part, so that its inner calls and undo get new keys."""
+        """Record that the next attempt follows the undo of a part, so that its inner calls get new keys."""
         self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
 
     def record_undone_part(self) -> None:
@@ -491,6 +499,10 @@ class SagaStep:
         elif self.awaits_recheck or self.is_being_rechecked:
             status = ResidualStatus.SECOND_CHECK
             message = f"{name} will be checked again, because its effect was not found yet"
+        elif waits_for is not None and waits_for.undo.holds_saga:
+            status = ResidualStatus.WAITING
+            progress = "was not run" if self.undo.no is None else "may have had its effect, and is not retried"
+            message = f"{undo} {progress}, because step {waits_for.no} ({waits_for.tool.name}) stays in effect"
         elif waits_for is not None:
             status = ResidualStatus.WAITING
             until = "is known to have no effect" if waits_for.irreversible else "is undone"
@@ -519,7 +531,7 @@ class SagaStep:
             what = "is in doubt"
         else:
             status = ResidualStatus.CONFLICT
-            what = "is in conflict with a later change"
+            what = "stays in effect" if self.undo.holds_saga else "is in conflict with a later change"
         return Residual(
             step_no=self.no,
             key=self.call.step_key,

@@ -151,7 +151,7 @@ class StepRunner:
 
         try:
             # If an attempt is unanswered, this call was sent before a reset, and the read could see its write.
-            if step.tool.reads_first and not step.forward.has_unanswered_attempt:
+            if step.tool.is_restorable and not step.forward.has_unanswered_attempt:
                 await _take_snapshot(step, self._ledger.options.recovery_time)
             await self._in_flight.acquire(step)
         except ToolRefused as refusal:

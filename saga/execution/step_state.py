@@ -14,7 +14,7 @@ from temporalio import workflow
 
 from countermand.saga.execution.timers import UndoRetrySchedule
 from countermand.saga.model.activity_inputs import ProbeOutput, StepOutput, UndoEvidence, UndoRecheck
-from countermand.saga.model.conflicts import Conflict
+from countermand.saga.model.conflicts import NOT_UNDOABLE, Conflict
 from countermand.saga.model.reports import CompensationStatus, PendingStep, RollbackCause
 from countermand.saga.model.types import CallOutcome, JsonObject, ObjectSnapshot, ProbeAnswer
 
@@ -185,7 +185,6 @@ class ForwardCallState:
         has_lost_attempt: Its worker went silent, so that attempt may run on until the tool's timeout.
         had_request_in_transit: Some attempt got neither a response nor a rejection, even if it was ruled out since.
         partly_done: The tool or its probe reported that the call had only a part of its effect.
-        may_be_replayed: The call has succeeded without its whole effect, after the undo of a part and a resend.
         not_called: The call was refused before it reached its provider, and is made again when its run resumes.
         probe_unavailable: The latest probe failed, but a later one may succeed.
         recovery: What reports show while forward recovery waits for a fault to pass.
@@ -202,7 +201,6 @@ class ForwardCallState:
     has_lost_attempt: bool = False
     had_request_in_transit: bool = False
     partly_done: bool = False
-    may_be_replayed: bool = False
     not_called: bool = False
     probe_unavailable: bool = False
     recovery: PendingStep | None = None
@@ -226,10 +224,6 @@ class ForwardCallState:
         """Record that an unanswered attempt was not rejected, and whether its worker went silent."""
         self.had_request_in_transit = True
         self.has_lost_attempt |= is_lost
-
-    def suspect_replay(self) -> None:
-        """Record that a provider may have replayed its response for a part that was undone."""
-        self.may_be_replayed = True
 
     def record_partial_effect(self) -> None:
         """Record that a probe has found only a part of the effect, whose rest may still land."""
@@ -344,6 +338,8 @@ class UndoState:
         keeps_effect: The saga keeps its finished calls, so the step is neither undone nor a residual.
         conflict: Another party's change, which the latest undo left alone.
         is_conflict_accepted: An operator decided that the other party's change stays.
+        is_allowed: The tool's ``undoable`` has said yes, and no undo of the saga has had to wait since.
+        is_forced: An operator has overruled its no.
         vouched_by: The operator who confirmed that the effect is gone.
     """
 
@@ -358,7 +354,15 @@ class UndoState:
     keeps_effect: bool = False
     conflict: Conflict | None = None
     is_conflict_accepted: bool = False
+    is_allowed: bool = False
+    is_forced: bool = False
     vouched_by: str = ""
+
+    @property
+    def holds_saga(self) -> bool:
+        """Whether the tool's ``undoable`` has objected, and no operator has decided how to continue."""
+        is_undecided = self.status is CompensationStatus.FAILED and not self.is_conflict_accepted
+        return is_undecided and self.conflict == NOT_UNDOABLE
 
     # Whether the undo runs.
 
@@ -370,6 +374,15 @@ class UndoState:
         """Record that no undo is due or done."""
         self.status = CompensationStatus.NONE
         self.evidence = "returned"
+        self.conflict = None
+
+    def allow(self) -> None:
+        """Record that the tool's ``undoable`` has said yes."""
+        self.is_allowed = True
+
+    def ask_again(self) -> None:
+        """Record that this answer may be out of date."""
+        self.is_allowed = False
 
     def keep_effect(self) -> None:
         """Exempt the step from the rollback."""
@@ -440,6 +453,13 @@ class UndoState:
         self.schedule()
 
     # Operators' decisions.
+
+    def release_saga(self, *, is_forced: bool) -> None:
+        """Make the undo due again after an objection. Unless it ``is_forced``, the tool is asked once more."""
+        self.conflict = None
+        self.error = ""
+        self.is_forced = is_forced
+        self.schedule()
 
     def accept_conflict(self) -> None:
         """Let the other party's change stay."""

@@ -9,6 +9,9 @@ An undo changes its step's ``undo.status``::
 An undo stays ``PENDING`` while it can be retried, while its provider has not finished, or while it waits for the undo
 of a later step. A recheck for a late effect takes a step from ``DONE`` or ``NOOP`` back to ``PENDING``.
 
+An undo looks ahead. Say step 1 has placed an order, and step 2 has paid for it. Before the refund, step 1 is asked
+whether it may still be undone. If the order has shipped, step 1 is ``FAILED`` with a conflict, and the refund waits.
+
 While an undo is pending at its provider, each poll repeats it. The option ``heal_for`` sets how long an unavailable
 undo is retried in the background; 0 disables those retries.
 """
@@ -22,7 +25,7 @@ from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
-from countermand.saga.execution.activity_scheduling import call_probe, call_undo
+from countermand.saga.execution.activity_scheduling import call_probe, call_undo, call_undoable
 from countermand.saga.execution.ledger import SagaLedger, count_undo
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.model.activity_inputs import CONFLICT, RESERVE_LIMIT, ProbeOutput, UndoOutput
@@ -59,8 +62,6 @@ async def undo_step(
         actor: Who requested the undo, for the audit log.
         overwrites: Whether an operator has decided that the undo overwrites the step's conflict.
     """
-    if step.undo.no is None:
-        step.undo.assign_number(1 + max(other.undo.no or 0 for other in ledger.steps))
     attempt = await _next_attempt(ledger, step, in_background=in_background)
 
     if step.polling is not None and step.polling.received is not None:
@@ -70,14 +71,6 @@ async def undo_step(
         _finish_attempt(ledger, step, f"operator:{completion.by}")
         return
 
-    if step.forward.may_be_replayed and actor == "executor":
-        step.undo.fail("a part was undone before, and another undo could refund it twice: check it at the provider")
-        _finish_attempt(ledger, step, actor)
-        return
-
-    # If another step has found its calling process gone, this undo need not wait for that process again.
-    of_same_process = [other for other in ledger.steps if other.call.queue == step.call.queue]
-    step.client.record_liveness(is_unreachable=any(other.client.is_unreachable for other in of_same_process))
     overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
     is_reported = in_background or actor != "executor"
     step.undo.start_attempt()
@@ -86,6 +79,12 @@ async def undo_step(
     try:
         # A caller is not kept waiting for another saga's lock. That wait is left to the attempts in the background.
         await _lock_again(ledger, step, within=heal_for if in_background else timedelta())
+        if not await _look_ahead(ledger, step, is_single_attempt=attempt is not None):
+            step.undo.stop_retries()
+            return
+        if step.undo.no is None:
+            step.undo.assign_number(1 + max(other.undo.no or 0 for other in ledger.steps))
+        _share_liveness(ledger, step)
         await _find_result(step)
         undone = await call_undo(
             step, attempt=attempt, spent=_is_spent(step, ledger), overwrite=overwrite, is_reported=is_reported
@@ -98,6 +97,43 @@ async def undo_step(
     else:
         _record_response(step, undone)
     _finish_attempt(ledger, step, actor)
+
+    if not step.leaves_no_effect:
+        # An order may ship while the saga waits for this step.
+        for other in ledger.steps:
+            other.undo.ask_again()
+
+
+async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: bool) -> bool:
+    """Ask the steps that are still to be undone, and return whether this step's undo may run.
+
+    Raises:
+        ActivityError: A question got no answer. That counts as a failed attempt at this undo, and is retried with it.
+    """
+    if _is_unordered(step) or step.polling is not None:
+        return True
+    for other in reversed([*ledger.steps]):
+        if not other.must_be_asked or other.call.execution != step.call.execution:
+            continue
+        _share_liveness(ledger, other)
+        try:
+            await call_undoable(other, is_single_attempt=is_single_attempt)
+        except ActivityError as error:
+            if not other.must_be_asked:
+                # Its independent undo has begun meanwhile, and may be the very cause of an objection.
+                continue
+            if not isinstance(error.cause, ApplicationError) or error.cause.type != CONFLICT:
+                raise
+            _record_failure(other, error, may_retry=False)
+            return False
+        other.undo.allow()
+    return True
+
+
+def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
+    """If another step has found its calling process gone, this one need not wait for that process again."""
+    of_same_process = [other for other in ledger.steps if other.call.queue == step.call.queue]
+    step.client.record_liveness(is_unreachable=any(other.client.is_unreachable for other in of_same_process))
 
 
 def _is_spent(step: SagaStep, ledger: SagaLedger) -> bool:
@@ -238,7 +274,7 @@ def _finish_attempt(ledger: SagaLedger, step: SagaStep, actor: str) -> None:
         # The watch is counted from the undo itself, and its rechecks do not prolong it.
         step.undo.watch_from(workflow.now())
 
-    if _found_nothing_new(step):
+    if step.undo.no is None or _found_nothing_new(step):
         return
     count_undo(step)
     # Of the retries in the background, only the last gets an audit entry.
@@ -328,7 +364,7 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
 
     Undos run in reverse order: undoing a transfer's debit while its credit stays would create money. So if steps 1, 2
     and 3 are to be undone, the result is ``{1: 3, 2: 3}``. ``_in_strict_order`` says which steps this applies to, and
-    ``_late_update_of`` adds one more reason to wait.
+    ``_late_update_of`` adds one more reason to wait. A step whose ``undoable`` has objected blocks later steps too.
     """
     unfinished = [
         step
@@ -338,7 +374,8 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
     ]
     ordered = _in_strict_order(unfinished)
     # A workflow for residuals may hold the steps of several sagas that had the same id. Each has its own order.
-    last_of_execution = {step.call.execution: step for step in ordered}
+    objecting = [step for step in unfinished if step.undo.holds_saga]
+    last_of_execution = {step.call.execution: step for step in [*ordered, *objecting]}
 
     waiting: dict[SagaStep, SagaStep] = {}
     for step in ordered:
@@ -386,15 +423,12 @@ def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | Non
     # A recheck repeats an undo that already ran.
     if step.undo.recheck is not None:
         return None
-    # Only a tool with ``read=`` has a snapshot. A creation may have no lock, so any update may concern its object.
-    has_object = step.forward.snapshot is not None
-    is_creation = not step.tool.is_restorable
     for other in steps:
         if other.no <= step.no:
             continue
         may_change = other.awaits_recheck or other.is_being_rechecked
         shares_a_lock = not set(step.call.locks).isdisjoint(other.call.locks)
-        may_share_object = has_object and other.tool.is_restorable and (is_creation or shares_a_lock)
+        may_share_object = step.tool.is_restorable and other.tool.is_restorable and shares_a_lock
         shares_quantity = other.tool.probe_by == "quantity" and shares_a_lock
         # Only the amount shows whether that step has landed, so even an independent undo must leave it alone.
         is_undecided = other.forward.outcome is CallOutcome.UNKNOWN and other.is_residual and not other.in_doubt

@@ -7,6 +7,9 @@ it yet: the delete gets a 404, and the probe finds nothing either. So each undo 
     returned    the undo has returned, and no probe can say more
     doubtful    the effect may not be visible yet, so the saga rechecks later
 
+An undo that has answered runs again only if a key or an id names the effect (``ToolSpec.may_repeat_undo``). Any other
+undo is rechecked by its probe alone, and without a probe its answer is believed.
+
 A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
 
 A tool that ``undoes_by_key`` finds a call's effect by its idempotency key, so its undo is safe without the call's
@@ -30,6 +33,7 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.changed_values import short_digest
 from countermand.saga.model.conflicts import Conflict
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable, UndoConflict
+from countermand.saga.model.exception_formatting import for_developer
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.types import ProbeAnswer, ProbeResult, StepContext, UndoResult
@@ -38,6 +42,8 @@ _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResul
 
 _NEVER_LANDED = UndoResult(effective=False, detail="the call never landed")
 _STILL_PENDING = "the call is still pending at its provider"
+_STILL_FOUND = "the undo has returned, but the probe still finds the effect"
+_NAME_THE_EFFECT = 'if the undo names it by an id, declare undo_by="id" to have it repeated'
 
 _PROBE_BACKOFF = Backoff(0.1)
 """The pauses between probes of an effect that is undone, but still visible."""
@@ -90,7 +96,11 @@ async def verified_undo(
 
     Raises:
         ToolUnavailable: The probe still finds the effect.
+        ToolRefused: Likewise, and the undo must not be repeated.
     """
+    if answered and not tool.may_repeat_undo(call):
+        return await _undo_once(tool, undo, call, args)
+
     # Whether the undo could miss an effect that its provider does not show yet. Without a result or a key it can't:
     # ``undo_without_result`` then runs the undo only for an effect that the probe finds, or that a reference names.
     may_be_hidden = (answered or tool.undoes_by_key) and not tool.fenced and not last_recheck
@@ -127,7 +137,7 @@ async def verified_undo(
         # The user may have repeated the call since the rollback, so only this very effect contradicts its undo.
         is_visible = await _finds_very_effect(tool, call, args) or None
     if is_visible:
-        raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
+        raise ToolUnavailable(_STILL_FOUND)
 
     # Trust the undo's own report of success only if no probe could contradict it.
     probe_is_silent = was_visible is None and is_visible is None
@@ -135,6 +145,44 @@ async def verified_undo(
     if may_be_hidden and not has_hit_effect:
         return _with_evidence(undone, "doubtful")
     return _with_evidence(undone, "returned" if is_visible is None else "verified")
+
+
+async def _undo_once(
+    tool: ToolSpec, undo: Callable[[], Awaitable[UndoResult]], call: StepContext, args: BaseModel
+) -> UndoOutput:
+    """Run an undo that could hit a later, equal effect. Once it has answered, no error may have it retried."""
+    probing_seconds = tool.undo_timeout.total_seconds() / 4
+    was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds)
+    undone = await undo()
+    try:
+        async with asyncio.timeout(2 * probing_seconds):
+            grace_seconds = min(tool.visible_within.total_seconds(), probing_seconds)
+            is_visible = await _finds_after_undo(tool, call, args, within=grace_seconds)
+    except Exception:  # noqa: BLE001 - the recheck probes again, and reports an error that lasts
+        return _with_evidence(undone, "doubtful")
+
+    if is_visible is None:
+        return _with_evidence(undone, "returned")
+    if is_visible and grace_seconds >= tool.visible_within.total_seconds():
+        raise ToolRefused(for_developer(_STILL_FOUND, _NAME_THE_EFFECT))
+    return _with_evidence(undone, "verified" if was_visible and not is_visible else "doubtful")
+
+
+async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> UndoOutput | None:
+    """End the recheck of a successful call without another undo. Returns None if the undo has to run again.
+
+    Raises:
+        UndoConflict: The probe finds an equal effect, and nothing shows that it is this call's.
+    """
+    is_found = await finds_effect(tool, call, args, only_own=True)
+    if is_found is False:
+        return UndoOutput(effective=False, evidence="verified")
+    if tool.undo_names_effect or (is_found and tool.may_repeat_undo(call)):
+        return None
+    if is_found is None and not await finds_effect(tool, call, args):
+        return UndoOutput(effective=False)
+    _check_overwrite_chosen(call)
+    return None
 
 
 def _with_evidence(undone: UndoResult, evidence: UndoEvidence) -> UndoOutput:
@@ -167,7 +215,7 @@ async def finds_effect(tool: ToolSpec, call: StepContext, args: BaseModel, *, on
     if tool.probe is None or tool.probe_by == "quantity":
         return None
     try:
-        probed = await tool.probe(_as_forward_call(call), args)
+        probed = await tool.probe(as_forward_call(call), args)
     except StillPending:
         # A call that is pending may still have its effect, so it is not gone.
         return True
@@ -186,7 +234,7 @@ async def _finds_very_effect(tool: ToolSpec, call: StepContext, args: BaseModel)
     if tool.probe is None or call.baseline is None or not call.baseline.own:
         return False
     with suppress(StillPending):
-        return call.baseline.own in _digests_in(await tool.probe(_as_forward_call(call), args), tool)
+        return call.baseline.own in _digests_in(await tool.probe(as_forward_call(call), args), tool)
     return False
 
 
@@ -201,7 +249,7 @@ def _digests_in(probed: ProbeResult[BaseModel], tool: ToolSpec) -> set[str]:
     return digests
 
 
-def _as_forward_call(undo: StepContext) -> StepContext:
+def as_forward_call(undo: StepContext) -> StepContext:
     """The context for a probe within an undo. The probe has to look for the key of the call, not that of the undo."""
     return undo.model_copy(update={"key": undo.step_key})
 
@@ -264,7 +312,7 @@ async def _undo_by_probe(
 ) -> UndoResult:
     """Ask the probe about a call that has no result, and undo what it finds: an effect, or a pending request."""
     try:
-        probed = await _definite_probe(tool, call, args)
+        probed = await definite_probe(tool, call, args)
     except StillPending as accepted:
         pending_call = call.model_copy(update={"reference": accepted.pending.reference})
         return await _cancel_pending_call(tool, undo, pending_call, args)
@@ -294,9 +342,13 @@ def _check_is_own_effect(tool: ToolSpec, call: StepContext) -> None:
     Say a booking times out, and its run is rolled back. The user reads that, and books again. A probe that looks for
     the booking's arguments can't tell the new booking from a late request.
     """
-    is_proven = not (call.may_be_redone and tool.probes_by_values) or tool.undoes_by_key
+    if call.may_be_redone and tool.probes_by_values and not tool.undoes_by_key:
+        _check_overwrite_chosen(call)
+
+
+def _check_overwrite_chosen(call: StepContext) -> None:
     conflict = Conflict.of([])
-    if not is_proven and call.overwrite != conflict.fingerprint:
+    if call.overwrite != conflict.fingerprint:
         raise UndoConflict("its probe finds an equal effect, which somebody may have made since the rollback", conflict)
 
 
@@ -310,7 +362,7 @@ async def _cancel_pending_call(tool: ToolSpec, undo: _Undo, call: StepContext, a
         raise ToolUnavailable(_STILL_PENDING)
     undone = await undo(call, args, None)
     try:
-        probed = await _definite_probe(tool, call, args)
+        probed = await definite_probe(tool, call, args)
         is_stopped = probed.answer is ProbeAnswer.NOT_LANDED
     except StillPending:
         is_stopped = False
@@ -340,20 +392,20 @@ async def _is_pending(tool: ToolSpec, call: StepContext, args: BaseModel) -> boo
         return False
     try:
         with suppress(ToolRefused):
-            await tool.probe(_as_forward_call(call), args)
+            await tool.probe(as_forward_call(call), args)
     except StillPending:
         return True
     return False
 
 
-async def _definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
+async def definite_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> ProbeResult[BaseModel]:
     """Return the probe's answer. If it can't tell, this raises, so that no undo runs on a guess."""
     if tool.probe is None:
         raise ToolRefused(
             "the call's outcome is unknown and the tool has no probe, so an undo could hit another party's effect: "
             "check it at the provider"
         )
-    probed = await tool.probe(_as_forward_call(call), args)
+    probed = await tool.probe(as_forward_call(call), args)
     if len(probed.matches) > 1:
         raise ToolRefused(f"its probe finds {len(probed.matches)} new equal effects: check them at the provider")
     if probed.answer is ProbeAnswer.UNKNOWN:

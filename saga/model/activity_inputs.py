@@ -172,7 +172,8 @@ class UndoInput(FrozenModel):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
     Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. In a history,
-    ``before_resend`` tells the undo of a partial effect from a rollback's, which may have the same key.
+    ``before_resend`` tells the undo of a partial effect from a rollback's, which may have the same key. With
+    ``is_forced``, an operator has overruled the tool's ``undoable``.
     """
 
     tool: str
@@ -183,6 +184,7 @@ class UndoInput(FrozenModel):
     left_out: OptionalPayloadRef = None
     check: UndoRecheck | None = Field(default=None, exclude_if=lambda check: check is None)
     before_resend: bool = Field(default=False, exclude_if=not_)
+    is_forced: bool = Field(default=False, exclude_if=not_)
 
     @property
     def is_last_recheck(self) -> bool:
@@ -236,6 +238,11 @@ def undo_activity_name(tool: ToolSpec) -> str:
     Histories record it, so it does not contain the name of the undo's function, which a release may change.
     """
     return f"{tool.name}.undo"
+
+
+def undoable_name(tool: ToolSpec) -> str:
+    """The type of the activity that asks whether a call may still be undone."""
+    return f"{tool.name}.undoable"
 
 
 def probe_name(tool: ToolSpec) -> str:

@@ -55,7 +55,7 @@ class UndoPreview(FrozenModel):
         is_gone: Whether its probe no longer finds the effect.
         cells: What the undo would restore.
         obstacle: Why the undo would stop, if its cells don't show that.
-        differences: The values of that obstacle.
+        objection: Why the tool's ``undoable`` forbids the undo. No undo of a later step is expected to change that.
         changes: Digests of the objects that the undo would change.
         uses: Digests of the objects that the call's effect refers to.
     """
@@ -64,7 +64,7 @@ class UndoPreview(FrozenModel):
     is_gone: bool = False
     cells: tuple[ChangedValue, ...] = ()
     obstacle: Text = ""
-    differences: tuple[FieldDifference, ...] = ()
+    objection: Text = ""
     changes: tuple[str, ...] = ()
     uses: tuple[str, ...] = ()
 
@@ -78,7 +78,7 @@ def value_digest(shown: JsonValue) -> str:
     """The digest of a field's value, as a ``FieldDifference`` shows it.
 
     Two tools may name one object and its fields differently, so that only a value links them. An update lists the
-    values that it set in ``uses``. A creation lists the values that its object received since in ``changes``.
+    values that it set in ``uses``.
     """
     return short_digest(["value", shown])
 

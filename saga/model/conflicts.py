@@ -74,6 +74,10 @@ class Conflict(FrozenModel):
         return ", ".join(difference.name or "the value" for difference in self.differences)
 
 
+NOT_UNDOABLE = Conflict(fingerprint="not_undoable")
+"""The conflict of a step whose ``undoable`` has not said yes. It holds up the undos of later steps too."""
+
+
 def for_display(value: JsonValue, name: str = "") -> JsonValue:
     """A value for a person: masked, and as the beginning of its text if it is long."""
     value = masked_json(value, name)

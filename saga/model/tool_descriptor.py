@@ -54,7 +54,7 @@ def describe(tool: ToolSpec) -> ToolDescriptor:
         value = getattr(tool, field.name)
         if value not in (field.default, {}):
             options[field.name] = _ADAPTERS[field.name].dump_python(value, mode="json")
-    functions = tuple(name for name in ("undo", "probe", "price", "owns") if getattr(tool, name))
+    functions = tuple(name for name in ("undo", "undoable", "probe", "price", "owns") if getattr(tool, name))
     return ToolDescriptor(options=options, functions=functions, undo=describe_undo(tool))
 
 

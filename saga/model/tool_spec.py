@@ -50,7 +50,7 @@ class SnapshotReaders:
     """
 
     after: Callable[[StepContext, BaseModel, BaseModel], Awaitable[ObjectSnapshot | None]]
-    before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]] | None = None
+    before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]]
     write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
 
 
@@ -70,12 +70,13 @@ class ToolSpec(Generic[ArgsT, ResultT]):
         undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
             the outcome is unknown.
         undo_name: What reports and notifications call the undo.
+        undoable: Asks whether the effect may still be undone; read-only. It takes the arguments of ``undo``.
         probe: Asks whether the call landed; read-only.
         preview: Looks at what the undo of a committed call would find, and changes nothing.
-        tracking: Set if the tool declares ``read=``.
-        reads_first: Whether the saga records the object's value before the call.
-        is_restorable: Whether the undo writes that value back.
+        tracking: Set if the tool is restorable.
+        is_restorable: Whether the saga records the object's value before the call, and the undo writes that back.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
+        undoes_by_id: Whether the undo names the effect by an id that no other effect will have.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         rejects_late_calls: Whether the provider refuses a call that arrives after its undo.
         declared_timeout: The option ``timeout``.
@@ -100,16 +101,15 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     forward: Callable[[StepContext, ArgsT], Awaitable[ResultT]] = field(repr=False)
     undo: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[UndoResult]] | None = field(default=None, repr=False)
     undo_name: str | None = None
+    undoable: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[bool]] | None = field(default=None, repr=False)
     probe: Callable[[StepContext, ArgsT], Awaitable[ProbeResult[ResultT]]] | None = field(default=None, repr=False)
     restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
-    preview: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[UndoPreview]] | None = field(
-        default=None, repr=False
-    )
+    preview: Callable[[StepContext, ArgsT], Awaitable[UndoPreview]] | None = field(default=None, repr=False)
     tracking: SnapshotReaders | None = field(default=None, repr=False)
-    reads_first: bool = False
     is_restorable: bool = False
     probe_by: ProbeBy | None = None
     undoes_by_key: bool = False
+    undoes_by_id: bool = False
     undoes_by_reference: bool = False
     approval: Approval = "irreversible"
     locks: tuple[str, ...] = ()
@@ -185,6 +185,22 @@ class ToolSpec(Generic[ArgsT, ResultT]):
     def undoes_without_result(self, call: StepContext) -> bool:
         """Whether the undo can identify this call's effect without a result or a probe."""
         return self.undoes_by_key or (self.undoes_by_reference and call.reference is not None)
+
+    @property
+    def undo_names_effect(self) -> bool:
+        """Whether the undo can hit no other effect than that of its call."""
+        return self.undoes_by_key or self.undoes_by_id or self.undoes_by_reference
+
+    def may_repeat_undo(self, call: StepContext) -> bool:
+        """Whether an undo that has answered may run again: it, or the probe that calls for it, names the very effect.
+
+        Otherwise "remove the lamp from the cart" could hit the lamp that the customer has added since.
+        """
+        if self.undo_names_effect:
+            return True
+        if self.probe_by in {"values", "locks"}:
+            return call.baseline is not None and call.baseline.is_own_an_id
+        return self.probe is not None and not self.probes_by_values
 
     @property
     def fenced(self) -> bool:

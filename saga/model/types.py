@@ -113,7 +113,7 @@ class ObjectSnapshot(FrozenModel):
 
 
 OptionalSnapshot = Annotated[ObjectSnapshot | None, Field(default=None, exclude_if=lambda value: value is None)]
-"""Set for a tool that declares ``read=``; not serialised otherwise."""
+"""Set for a restorable tool; not serialised otherwise."""
 
 
 class ProbeBaseline(FrozenModel):

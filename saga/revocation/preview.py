@@ -40,7 +40,7 @@ class ExpectedOutcome(StrEnum):
     Attributes:
         UNDO: It will be undone.
         UNCHECKED: Its undo will run, but its tool could not look for later changes, or not yet.
-        CONFLICT: A person, or a saga that is not undone, has changed the same thing since.
+        CONFLICT: A person, or a saga that is not undone, has changed the same thing since; or ``undoable`` says no.
         IRREVERSIBLE: It stays in effect.
         UNAVAILABLE: Its tool is gone, or its provider did not respond.
         GONE: It is undone already.
@@ -287,32 +287,19 @@ class RevocationPredictor:
 
         found = {change.id: undone.value_of(change) for change in undo_preview.cells}
         to_restore = [change for change in undo_preview.cells if found[change.id] != change.old]
-        follows_another = _is_work_of_later_steps(
-            undo_preview, {mark for mark in undo_preview.changes if mark in undone.touched}
-        )
+        follows_another = any(mark in undone.touched for mark in undo_preview.changes)
 
         if changed := [change for change in to_restore if found[change.id] != change.ours]:
             if all(undone.may_have_set(change) for change in changed):
                 return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
             return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
-        if undo_preview.obstacle and not follows_another:
-            return _preview(step, ExpectedOutcome.CONFLICT, note=undo_preview.obstacle, values=undo_preview.differences)
+        obstacle = "" if follows_another else undo_preview.obstacle
+        if note := undo_preview.objection or obstacle:
+            return _preview(step, ExpectedOutcome.CONFLICT, note=note)
         return _predict_without_conflict(
             step, undo_preview, [change.shown for change in to_restore], follows_another=follows_another
         )
-
-
-def _is_work_of_later_steps(undo_preview: UndoPreview, touched: set[str]) -> bool:
-    """Whether later steps may explain what a preview found. ``touched`` has the digests that they share with it.
-
-    That is so if one of them names the same object, or if they have set every value that differs. This is only a
-    projection: the undo compares the values itself.
-    """
-    values = {value_digest(each.current) for each in undo_preview.differences}
-    shares_an_object = bool(touched - values)
-    has_only_their_values = bool(values) and values <= touched
-    return shares_an_object or has_only_their_values
 
 
 def _predict_without_conflict(

@@ -162,7 +162,7 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
     tracking = tool.tracking
     if tracking is not None:
         tracking = SnapshotReaders(
-            before=_in_call_context(tracking.before) if tracking.before else None,
+            before=_in_call_context(tracking.before),
             after=_in_call_context(tracking.after),
             write_stale=_in_call_context(tracking.write_stale) if tracking.write_stale else None,
         )
@@ -170,6 +170,7 @@ def with_call_context(tool: ToolSpec) -> ToolSpec:
         tool,
         forward=_in_call_context(tool.forward),
         undo=_in_call_context(_as_running_undo(tool.undo)) if tool.undo else None,
+        undoable=_in_call_context(tool.undoable) if tool.undoable else None,
         probe=_in_call_context(tool.probe) if tool.probe else None,
         preview=_in_call_context(tool.preview) if tool.preview else None,
         tracking=tracking,

@@ -1,7 +1,7 @@
 """Reads the object that a call changes, such as an issue or a seat, and compares its values field by field.
 
 An undo must not erase what a person has changed since the call. So it compares the object's current value with the
-values that the saga has recorded: for an update in ``updates.py``, for a creation in ``creations.py``.
+values that the saga has recorded; see ``updates.py``.
 
 A value is a dict of JSON fields, or None if the object does not exist. Three of its forms are easy to confuse::
 

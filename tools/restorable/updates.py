@@ -73,7 +73,6 @@ def with_restore(
         probe=restorer.probe,
         preview=restorer.preview,
         # The saga runs ``before`` ahead of each call, and can then undo the call without its result.
-        reads_first=True,
         is_restorable=True,
         resumes=True,
         tracking=SnapshotReaders(
@@ -210,7 +209,7 @@ class _UpdateRestorer:
             await self._undo_update(step, call, change, observed.fields)
         return UndoResult(effective=True)
 
-    async def preview(self, step: StepContext, args: BaseModel, _result: BaseModel | None) -> UndoPreview:
+    async def preview(self, step: StepContext, args: BaseModel) -> UndoPreview:
         """Show what the undo of a committed call would find. This only reads."""
         if step.snapshot is None:
             raise ToolRefused("the value before the call is not known")

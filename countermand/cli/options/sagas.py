@@ -21,6 +21,7 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.connect import find_servers
 from countermand.runtime.embedded.endpoints import ServerEndpoints, ServersAlreadyRunning
+from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.reports import Residual, ResidualStatus
 from countermand.saga.model.toolset import Toolset
@@ -100,6 +101,8 @@ def resolve_options(residual: Residual) -> str:
         if residual.status is ResidualStatus.IN_EFFECT:
             # The conflict is decided already: the other change is kept.
             return ""
+        if residual.conflict == NOT_UNDOABLE:
+            return "--accept --reason TEXT to leave all steps, --keep to undo the others, or --overwrite to undo all"
         # Overwriting needs the fingerprint, by which the undo checks that the data has not changed yet again.
         return "--keep, or --overwrite" if residual.conflict.fingerprint else "--keep"
 

@@ -76,6 +76,13 @@ const NOTES = {
 
 /** What an operator can decide, each with its button's text and whether it is the usual choice. */
 function choices({ status, conflict }) {
+  if (conflict?.fingerprint === "not_undoable")
+    return [
+      ["retry", "Ask again"],
+      ["overwrite", "Undo all steps"],
+      ["keep", "Undo the other steps"],
+      ["accept", "Accept the order", true],
+    ];
   if (conflict)
     return [
       ["retry", "Undo again"],

@@ -432,6 +432,34 @@ def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) ->
     assert (booked, len(set(refunds))) == (set(), 1)
 
 
+@pytest.mark.parametrize("lost_responses", [1, 2])
+def test_a_charge_that_is_replayed_after_its_refund_is_refunded_once(sagas: Countermand, lost_responses: int) -> None:
+    charges: set[str] = set()
+    refunds: set[str] = set()
+    rooms: list[str] = []
+
+    def refund_and_cancel(call: Call) -> None:
+        refunds.add(call.undo_key)
+        rooms.clear()
+
+    def find(_call: Call) -> object:
+        parts = [len(charges) > len(refunds), bool(rooms)]
+        return all(parts) or (any(parts) and ProbeResult(ProbeAnswer.INCOMPLETE))
+
+    @compensable(undo=refund_and_cancel, probe=find, **PROMPT)
+    def trip(what: str, step: StepContext) -> None:
+        """Pay with a key, and then book a room without one."""
+        charges.add(step.key)
+        if step.attempt > 1:
+            rooms.append(what)
+        if step.attempt <= lost_responses:
+            raise TimeoutError(what)
+
+    report = run(sagas, trip, uuid.uuid4().hex)
+
+    assert (report.state, len(charges), len(refunds), rooms) == ("compensating", 1, 1, [])
+
+
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:
     rows: list[str] = []
 
