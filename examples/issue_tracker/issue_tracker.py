@@ -6,13 +6,14 @@ the object by a hidden mark, so that a lost response needs no person.
 """
 
 import os
+import re
 from datetime import timedelta
 from http import HTTPStatus
 from typing import Any, Literal
 
 import httpx
 
-from countermand import Call, StepContext, compensable, read_only, restorable
+from countermand import Call, StepContext, ToolRefused, compensable, read_only, restorable
 
 Json = dict[str, Any]
 
@@ -145,20 +146,35 @@ def find_issue(call: Call) -> Json | None:
     return issue and {"number": issue["number"]}
 
 
-def read_new_issue(call: Call[Json]) -> Json | None:
-    issue = get(f"{call.args['repo']}/issues/{call.result['number']}")
-    return only(issue, *EDITABLE, "labels", "assignees", "comments")
+def new_issue_path(call: Call[Json]) -> str:
+    return f"{call.args['repo']}/issues/{call.result['number']}"
+
+
+def has_no_reply(call: Call[Json]) -> bool:
+    """Whether no person has commented on a new issue. The agent's own comments end with a mark."""
+    if get(new_issue_path(call)) is None:
+        return True
+    comments = api.get(f"{new_issue_path(call)}/comments").raise_for_status().json()
+    return all(re.search(mark(r"\S+") + "$", each["body"]) for each in comments)
 
 
 def delete_issue(call: Call[Json]) -> None:
-    send("DELETE", f"{call.args['repo']}/issues/{call.result['number']}")
+    issue = get(new_issue_path(call))
+    if issue is None:
+        return
+    # ``undoable`` is asked too early for this check: only now are the saga's own later edits undone.
+    as_opened = {"title": call.args["title"].strip(), "body": mark(call.key), "state": "open"}
+    if only(issue, *EDITABLE) != as_opened or issue["labels"] or issue["assignees"] or issue["comments"]:
+        raise ToolRefused("somebody else has changed the issue")
+    send("DELETE", new_issue_path(call))
 
 
 @compensable(
     undo=delete_issue,
+    undo_by="id",
+    undoable=has_no_reply,
     probe=find_issue,
     probe_by="key",
-    read=read_new_issue,
     lands_within=MOMENT,
     visible_within=MOMENT,
 )
@@ -172,19 +188,26 @@ def find_comment(call: Call) -> Json | None:
     return comment and {"id": comment["id"]}
 
 
-def read_comment(call: Call[Json]) -> Json | None:
-    return only(get(f"{call.args['repo']}/issues/comments/{call.result['id']}"), "body")
+def comment_path(call: Call[Json]) -> str:
+    return f"{call.args['repo']}/issues/comments/{call.result['id']}"
+
+
+def is_unedited(call: Call[Json]) -> bool:
+    comment = get(comment_path(call))
+    return comment is None or comment["body"] == f"{call.args['body']}\n\n{mark(call.key)}"
 
 
 def delete_comment(call: Call[Json]) -> None:
-    send("DELETE", f"{call.args['repo']}/issues/comments/{call.result['id']}")
+    if get(comment_path(call)):
+        send("DELETE", comment_path(call))
 
 
 @compensable(
     undo=delete_comment,
+    undo_by="id",
+    undoable=is_unedited,
     probe=find_comment,
     probe_by="key",
-    read=read_comment,
     lands_within=MOMENT,
     visible_within=MOMENT,
 )

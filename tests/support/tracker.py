@@ -89,16 +89,23 @@ class Tracker:
 
         return edit
 
-    def creating(self, by: str = "number", *, reads: bool = True) -> SagaTool:
+    def creating(self, by: str = "number", *, asks: bool = True) -> SagaTool:
         """The tool ``create``, whose undo finds the issue by this field of its result."""
 
-        def read(call: Call[Issue]) -> Issue | None:
-            return only(self.get(call.result[by]), "title", "body", "comments")
+        def has_no_comment(call: Call[Issue]) -> bool:
+            issue = self.get(call.result[by])
+            return issue is None or not issue["comments"]
 
         def undo(call: Call[Issue]) -> None:
             self.delete(call.result[by])
 
-        @compensable(undo=undo, lands_within=PROMPT, visible_within=PROMPT, read=read if reads else None)
+        @compensable(
+            undo=undo,
+            undo_by="id",
+            undoable=has_no_comment if asks else None,
+            lands_within=PROMPT,
+            visible_within=PROMPT,
+        )
         def create(title: str) -> Issue:
             return self.create(title)
 

@@ -110,6 +110,10 @@ async def is_undone_later(trial: Trial) -> bool:
     return await in_thread(lambda: trial.account.wait_for(trial.account.undos, 1))
 
 
+async def is_undone_twice(trial: Trial) -> bool:
+    return await in_thread(lambda: trial.account.wait_for(trial.account.undos, 2))
+
+
 async def no_effects() -> list[ListedEffect]:
     return []
 
@@ -214,6 +218,13 @@ _GUARANTEES = [
         "irreversible.resumes", True, "tool:half", is_resumed, given={"irreversible.probe": provider.probe} | PROMPT
     ),
     of_effect("compensable.undo_by", "fenced_key", "tool:down", is_not_watched, given=KEYED | ONE_ATTEMPT),
+    of_effect(
+        "compensable.undo_by",
+        "id",
+        "tool:a, hold:refused",
+        is_undone_twice,
+        given={"compensable.undo": provider.undo_too_early} | PROMPT,
+    ),
 ]
 
 _TRUST = [
@@ -306,12 +317,9 @@ _DECORATORS = [
         "compensable.undo", provider.undo, "tool:a, hold:refused", leaves(), given={"compensable.undo": lambda _: None}
     ),
     of_effect("compensable.probe", provider.probe, "tool:lost, hold:refused", leaves()),
-    of_effect(
-        "compensable.read",
-        provider.read_created,
-        "tool:a, hold:annotate, hold:refused",
-        leaves("a"),
-        given={"locks": "{args.account}"},
+    of_effect("compensable.undoable", provider.has_not_shipped, "tool:a, hold:ship, hold:refused", leaves("a", "ship")),
+    of_restorable(
+        "restorable.undoable", provider.has_not_shipped, "tool:a, hold:ship, hold:refused", leaves("a", "ship")
     ),
     of_effect("compensable.probe_by", "key", "tool:a", is_not_probed, given={"compensable.probe": provider.probe}),
     of_irreversible("irreversible.probe", provider.probe, "tool:lost", lambda trial: trial.account.probes > 0),

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from langgraph.types import interrupt
 
-from countermand import Call, FrozenModel, Money, ProbeResult, ToolRefused, ToolUnavailable
+from countermand import Call, FrozenModel, Money, ProbeResult, ToolRefused, ToolUnavailable, UndoResult
 from countermand.tools import ProbeAnswer
 
 CODE = "voucher-4711"
@@ -111,6 +111,16 @@ def undo(call: Call) -> None:
     _account_of(call).undo(call.args["what"])
 
 
+def undo_too_early(call: Call) -> UndoResult:
+    """Report that there was nothing to undo, as if the effect did not show yet."""
+    undo(call)
+    return UndoResult(effective=False)
+
+
+def has_not_shipped(call: Call) -> bool:
+    return "ship" not in _account_of(call).effects
+
+
 def probe(call: Call) -> object:
     account = _account_of(call)
     account.probes += 1
@@ -125,10 +135,6 @@ def price(_call: Call) -> Money:
 
 def read(call: Call) -> dict[str, str] | None:
     return _account_of(call).row
-
-
-def read_created(call: Call) -> dict[str, str] | None:
-    return read(call) if call.args["what"] in _account_of(call).effects else None
 
 
 def write(call: Call) -> None:

@@ -73,7 +73,7 @@ def undecorated(name: str, form: str, *, takes_key: bool = False) -> Any:
 def declare(name: str, form: str, kind: str, options: Mapping[str, object]) -> Any:
     """Declare a tool with the decorator ``kind``. The options have names like ``locks`` and ``restorable.read``."""
     keywords = _REQUIRED[kind] | section(options, "") | section(options, kind)
-    takes_key = "undo_by" in keywords or "probe_by" in keywords
+    takes_key = keywords.get("undo_by") in {"key", "fenced_key"} or "probe_by" in keywords
     return DECORATORS[kind](**keywords)(undecorated(name, form, takes_key=takes_key))
 
 

@@ -532,18 +532,18 @@ def test_an_update_in_doubt_is_told_to_name_its_fields() -> None:
 
 
 @pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("reads", [False, True])
-def test_an_undo_that_deletes_a_persons_comment_is_found(*, reads: bool) -> None:
+@pytest.mark.parametrize("asks", [False, True])
+def test_an_undo_that_deletes_a_persons_comment_is_found(*, asks: bool) -> None:
     tracker = Tracker()
 
     def comment() -> None:
         tracker.update(max(tracker.issues), {"comments": 1})
 
     said = check_tracker(
-        tracker, tracker.creating(reads=reads), {"title": "ours"}, InjectedFault.EDITED_MEANWHILE, edit=comment
+        tracker, tracker.creating(asks=asks), {"title": "ours"}, InjectedFault.EDITED_MEANWHILE, edit=comment
     )
 
-    assert not said if reads else "create: its undo erases a person's change" in said
+    assert not said if asks else "create: its undo erases a person's change" in said
 
 
 @pytest.mark.sampled(every=2)
@@ -579,8 +579,8 @@ def removes_earlier_access(tracker: Tracker) -> tuple[SagaTool, dict[str, Any]]:
 
 
 WRONG_INVERSES: dict[str, Callable[[Tracker], tuple[SagaTool, dict[str, Any]]]] = {
-    "an id for a number": lambda tracker: (tracker.creating(by="id", reads=False), {"title": "ours"}),
-    "an id for a number, with read": lambda tracker: (tracker.creating(by="id"), {"title": "ours"}),
+    "an id for a number": lambda tracker: (tracker.creating(by="id", asks=False), {"title": "ours"}),
+    "an id for a number, with undoable": lambda tracker: (tracker.creating(by="id"), {"title": "ours"}),
     "a DELETE for a PUT": removes_earlier_access,
     "null is ignored": lambda tracker: (tracker.editing(), {"number": 1, "due": "Monday"}),
 }

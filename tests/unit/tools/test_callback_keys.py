@@ -48,13 +48,11 @@ async def test_an_undo_gets_both_keys_and_a_probe_that_of_the_call() -> None:
     assert got == [(CALL.step_key, UNDO.key), CALL.step_key]
 
 
-async def test_a_read_gets_the_key_of_the_call() -> None:
-    declare = compensable(undo=lambda _: None, read=lambda call: {"made_by": call.key})
+async def test_undoable_gets_the_key_of_the_call() -> None:
+    declare = compensable(undo=lambda _: None, undoable=lambda call: call.key == CALL.step_key)
     declared: Any = declare(book_seat).declaration
 
-    snapshot = await declared.tracking.after(CALL, Seat(), Seat())
-
-    assert snapshot.after == {"made_by": CALL.step_key}
+    assert await declared.undoable(UNDO, Seat(), Seat())
 
 
 async def test_only_an_undo_has_a_key_of_its_own() -> None:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Protocol
 
 from langchain.tools import InjectedToolArg
 
-from countermand import Call, Principal, compensable, restorable
+from countermand import Call, Principal, restorable
 from countermand.tools.adapters.saga_tool import SagaTool
 
 Fields = dict[str, Any]
@@ -137,7 +137,17 @@ class Tools:
         return {"read": read, "write": write, "locks": kind + ":{principal.tenant}:{args.name}"}
 
     def _create(self, kind: str) -> SagaTool:
-        def undo(call: Call) -> None:
+        access = self._access(kind)
+
+        def name_of(call: Call) -> Fields:
+            """All that the call is sure to leave, since it does not change an existing object."""
+            return {"name": call.args["name"]}
+
+        def read(call: Call) -> Fields | None:
+            fields = access["read"](call)
+            return fields and fields | name_of(call)
+
+        def delete(call: Call) -> None:
             self._store.delete(ObjectKey(call.principal.tenant, kind, call.args["name"]))
             self._may_fail("write")
 
@@ -148,8 +158,7 @@ class Tools:
                 self._store.create(key, {SIZE_FIELDS[kind]: size})
 
         create.__name__ = f"create_{kind}"
-        access = self._access(kind)
-        return compensable(undo=undo, read=access["read"], locks=access["locks"])(create)
+        return restorable(**access | {"read": read}, sets=name_of, delete=delete)(create)
 
     def _label(self, kind: str) -> SagaTool:
         def label(name: str, labels: dict[str, str], namespace: Annotated[str, InjectedToolArg]) -> None:

@@ -339,21 +339,11 @@ def test_a_new_object_is_revoked_after_edits_that_name_it_differently(team: Team
     assert ({*outcomes(report).values()}, team.titles) == ({"compensated"}, ["first", "second"])
 
 
-def test_a_saga_is_left_whole_if_its_edits_explain_only_a_part_of_a_new_objects_changes(team: Team) -> None:
-    edit = editing_the_newest(team)
-    saga = team.commit(lambda: team.create("new"), lambda: edit("body", "text"))
-    team.tracker.update(3, {"title": "theirs"})
+def test_a_sagas_own_edit_of_a_new_object_excuses_no_objection(team: Team) -> None:
+    saga = team.commit(lambda: team.edit(team.create("new")["number"], body="text"))
+    team.tracker.update(3, {"comments": 1})
 
     assert outcomes(team.preview()) == {saga: "conflict"}
-
-
-def test_a_persons_change_that_only_looks_like_the_sagas_own_is_not_deleted(team: Team) -> None:
-    team.commit(lambda: team.create("new"), lambda: team.edit(1, body="text"))
-    team.tracker.update(3, {"body": "text"})
-
-    report = team.confirm(team.preview())
-
-    assert ([*outcomes(report).values()], team.tracker.issues[3]["body"]) == (["needs_attention"], "text")
 
 
 def test_the_last_saga_is_the_applications_own_and_not_one_that_is_undone_already(team: Team) -> None:

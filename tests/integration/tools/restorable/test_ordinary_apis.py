@@ -122,26 +122,29 @@ def test_an_error_after_the_write_is_not_presumed_to_be_a_refusal(sagas: Counter
     assert (report.state, stored) == ("compensated", {"title": "first"})
 
 
-@pytest.mark.parametrize(
-    ("existing", "state"), [(None, "compensated"), ("gold", "compensated"), ("basic", "needs_attention")]
-)
+@pytest.mark.parametrize("existing", [None, "gold", "basic"])
+@pytest.mark.parametrize("kind", ["get or create", "upsert"])
 def test_an_object_that_existed_before_its_creation_is_never_deleted(
-    sagas: Countermand, existing: str | None, state: str
+    sagas: Countermand, existing: str | None, kind: str
 ) -> None:
-    email = f"{uuid.uuid4().hex}@example.test"
-    customers = {email: {"plan": existing}} if existing else {}
+    before = {"ada": {"plan": existing}} if existing else {}
+    customers = deepcopy(before)
 
-    @compensable(
-        undo=lambda call: customers.pop(call.args["email"], None),
-        read=lambda call: deepcopy(customers.get(call.args["email"])),
-        locks="customer:{args.email}",
+    @restorable(
+        read=lambda call: deepcopy(customers.get(call.args["name"])),
+        write=lambda call: customers[call.args["name"]].update(call.value),
+        delete=lambda call: customers.pop(call.args["name"]),
+        locks=uuid.uuid4().hex,
+        lands_within=PROMPT,
+        visible_within=PROMPT,
     )
-    def sign_up(email: str, plan: str) -> None:
-        customers[email] = {"plan": plan}
+    def sign_up(name: str, plan: str) -> None:
+        if kind == "upsert" or name not in customers:
+            customers[name] = {"plan": plan}
 
-    report = rolled_back(sagas, lambda: sign_up(email, "gold"))
+    report = rolled_back(sagas, lambda: sign_up("ada", "gold"))
 
-    assert (report.state, email in customers) == (state, existing is not None)
+    assert (report.state, customers) == ("compensated", before)
 
 
 @pytest.mark.parametrize("kind", ["read", "probe"])

@@ -1,6 +1,6 @@
 # The lambdas here have no annotations, and LangGraph is partly untyped.
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
-"""``restorable`` and ``read=``: an undo restores what its call has changed, and nothing that others have changed."""
+"""``restorable``: an undo restores what its call has changed, and nothing that others have changed."""
 
 import asyncio
 import threading
@@ -26,6 +26,7 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     ToolRefused,
+    UndoResult,
     compensable,
     restorable,
 )
@@ -442,7 +443,7 @@ async def test_an_mcp_servers_tools_read_and_write(sagas: Countermand, tracker: 
 def test_a_new_object_is_deleted_if_it_is_untouched(sagas: Countermand, tracker: Tracker) -> None:
     report = rolled_back(sagas, lambda: tracker.creating()("ours"))
 
-    assert (report.state, report.steps[0].verified, [*tracker.issues]) == ("compensated", True, [1, 2])
+    assert (report.state, [*tracker.issues]) == ("compensated", [1, 2])
 
 
 def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) -> None:
@@ -450,16 +451,13 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
     rows: dict[int, str] = {}
     retries = ["visit"]
 
-    def read_and_let_the_user_retry(call: Call[int]) -> str | None:
-        found = rows.get(call.result)
-        if found is None and retries:
+    def delete_and_let_the_user_retry(call: Call[int]) -> UndoResult:
+        found = rows.pop(call.result, None)
+        if retries:
             rows[call.result] = retries.pop()
-        return found
+        return UndoResult(effective=found is not None)
 
-    def delete(call: Call[int]) -> None:
-        del rows[call.result]
-
-    @compensable(undo=delete, read=read_and_let_the_user_retry, lands_within=PROMPT, visible_within=PROMPT)
+    @compensable(undo=delete_and_let_the_user_retry, lands_within=PROMPT, visible_within=PROMPT)
     def log_visit() -> int:
         rows[1] = "visit"
         return 1
@@ -469,18 +467,41 @@ def test_a_new_object_that_is_gone_has_no_successor_deleted(sagas: Countermand) 
     assert (report.state, rows) == ("compensated", {1: "visit"})
 
 
-def test_a_new_object_that_read_never_finds_is_reported(sagas: Countermand, tracker: Tracker) -> None:
+def test_a_new_object_that_its_undo_misses_is_not_reported_as_verified(sagas: Countermand, tracker: Tracker) -> None:
     tracker.delete(2)
 
     report = rolled_back(sagas, lambda: tracker.creating(by="id")("ours"))
 
-    assert (report.state, [*tracker.issues]) == ("needs_attention", [1, 3])
+    assert (report.steps[0].verified, [*tracker.issues]) == (False, [1, 3])
+
+
+def test_a_lost_update_is_in_doubt_once_its_new_object_is_deleted(sagas: Countermand, tracker: Tracker) -> None:
+    """The deletion does not wait for the recheck, which can't tell it from a late request that renames the object."""
+
+    @restorable(
+        read=lambda _: only(tracker.get(3), "title"),
+        write=lambda call: tracker.update(3, call.value),
+        sets=lambda call: call.args,
+        locks=uuid.uuid4().hex,
+        lands_within=timedelta(seconds=1),
+        visible_within=timedelta(seconds=1),
+        max_attempts=1,
+    )
+    def retitle(title: str) -> None:
+        raise TimeoutError(title)
+
+    report = rolled_back(sagas, lambda: tracker.creating()("ours"), lambda: retitle("lost"))
+
+    assert ([(left.step_no, left.status) for left in report.residuals], [*tracker.issues]) == (
+        [(2, "in_doubt")],
+        [1, 2],
+    )
 
 
 def test_a_new_object_with_a_persons_comment_is_not_deleted(sagas: Countermand, tracker: Tracker) -> None:
     report = rolled_back(sagas, lambda: tracker.creating()("ours"), lambda: tracker.update(3, {"comments": 1}))
 
-    assert (3 in tracker.issues, conflicts(report)[0]) == (True, ("comments", None, 0, 1))
+    assert (3 in tracker.issues, [left.status for left in report.residuals]) == (True, ["conflict"])
 
 
 def test_the_undo_of_a_put_leaves_what_was_there_before(sagas: Countermand, tracker: Tracker) -> None:
