@@ -108,7 +108,7 @@ async def confirm_effect(step: SagaStep, result: JsonObject) -> bool:
     if baseline is not None:
         has_id = is_visible and bool(probed.matches)
         own = probed.matches[0] if has_id else short_digest(probed.result or result)
-        step.record_baseline(baseline.model_copy(update={"own": own, "is_own_an_id": has_id}))
+        step.record_baseline(baseline.model_copy(update={"own": own, "is_own_an_id": has_id, "was_seen": is_visible}))
     return is_visible
 
 

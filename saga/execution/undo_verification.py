@@ -151,6 +151,9 @@ async def _undo_once(
     tool: ToolSpec, undo: Callable[[], Awaitable[UndoResult]], call: StepContext, args: BaseModel
 ) -> UndoOutput:
     """Run an undo that could hit a later, equal effect. Once it has answered, no error may have it retried."""
+    if tool.probe is None or tool.probe_by == "quantity":
+        return _with_evidence(await undo(), "returned")
+
     probing_seconds = tool.undo_timeout.total_seconds() / 4
     was_visible = await _finds_before_undo(tool, call, args, within=probing_seconds)
     undone = await undo()
@@ -161,11 +164,12 @@ async def _undo_once(
     except Exception:  # noqa: BLE001 - the recheck probes again, and reports an error that lasts
         return _with_evidence(undone, "doubtful")
 
-    if is_visible is None:
-        return _with_evidence(undone, "returned")
     if is_visible and grace_seconds >= tool.visible_within.total_seconds():
         raise ToolRefused(for_developer(_STILL_FOUND, _NAME_THE_EFFECT))
-    return _with_evidence(undone, "verified" if was_visible and not is_visible else "doubtful")
+    if is_visible is False and (was_visible or (call.baseline and call.baseline.was_seen)):
+        return _with_evidence(undone, "verified")
+    is_believed = is_visible is None and undone.effective and was_visible is not False
+    return _with_evidence(undone, "returned" if is_believed else "doubtful")
 
 
 async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> UndoOutput | None:

@@ -124,12 +124,14 @@ class ProbeBaseline(FrozenModel):
         earlier: The digests of the ids of the equal effects before the call; None if these are not known.
         own: Once the call has succeeded, the digest of its effect's id, or else of its record.
         is_own_an_id: Which of the two it is. A record may change, so only a missing id proves that the effect is gone.
+        was_seen: Whether the probe has shown the effect after the call, so that no lag can hide it from then on.
     """
 
     lock: str
     earlier: tuple[str, ...] | None = None
     own: str = ""
     is_own_an_id: bool = False
+    was_seen: bool = False
 
 
 RETRANSMISSION_TIME = timedelta(minutes=2)

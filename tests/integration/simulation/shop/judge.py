@@ -108,6 +108,10 @@ class Outcome:
         # A declared lock is held until its saga ends, for which another need not wait.
         if scenario.lost_workers or (declared.locks and len(scenario.sagas) > 1):
             return
+        # An undo by values is not repeated, so a person decides if its recheck finds another call's equal order.
+        has_conflict = any(left.status == "conflict" for left in ending.final.residuals)
+        if has_conflict and not declared.undo_by_id and len(scenario.orders) > 1:
+            return
         has_faults = any(order.faults for order in saga.orders)
         if has_faults and not all(map(self._is_resolvable, saga.orders)):
             return

@@ -72,6 +72,7 @@ class Declaration:
     irreversible: bool = False
     key: bool = False
     undo_by_key: bool = False
+    undo_by_id: bool = True
     probe: Literal["record", "matches", "key"] | None = None
     lands_within: int | None = None
     visible_within: int | None = None
@@ -143,7 +144,7 @@ def random_scenario(seed: int) -> Scenario:
         rows=2 if is_bulk else 1,
         resumes=is_bulk and draw.random() < 0.3,
     )
-    declaration = _declaration(draw, shop)
+    declaration = replace(_declaration(draw, shop), undo_by_id=seed % 3 != 1)
     starts = (0, *draw.choices((0, 0.3, 2, 8, 40, 200), k=draw.choice((0, 0, 0, 1, 1, 1, 2))))
     lookups_fail_at = draw.choice((0, 0, 1, 12))
     return Scenario(
@@ -211,6 +212,7 @@ def with_one_more(declared: Declaration, shop: Behaviour) -> Iterator[Declaratio
         (shop.resumes and declared.probe, replace(declared, resumes=True)),
         (shop.rows == 1, replace(declared, key=True)),
         (declared.key and not declared.irreversible, replace(declared, undo_by_key=True)),
+        (not declared.irreversible, replace(declared, undo_by_id=True)),
         (declared.probe is None, replace(declared, probe="record")),
         (declared.probe != "key" and shop.rows == 1, replace(declared, probe="matches")),
         (True, replace(declared, probe="key")),

@@ -101,5 +101,5 @@ def tools_for(declared: Declaration, rows: int) -> Toolset:
     elif declared.undo_by_key:
         declare = compensable(undo=_cancel_by_key, undo_by="key", **options)
     else:
-        declare = compensable(undo=_cancel, **options)
+        declare = compensable(undo=_cancel, undo_by="id" if declared.undo_by_id else "values", **options)
     return Toolset(declare(place_order), confirm)

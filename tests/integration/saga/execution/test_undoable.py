@@ -1,0 +1,217 @@
+# The lambdas here have no annotations, and LangGraph is partly untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""An undo looks ahead, and hits no later effect. A shop whose orders advance by themselves is the judge."""
+
+import uuid
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, ToolRefused, UndoResult, compensable
+from countermand.operations import ResidualAction, ResidualDecision, decide, settled
+from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
+from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
+from countermand.saga.recovery.undo_saga import NotRevocable
+from tests.support.own_graphs import GO, asks, says
+
+SOON = timedelta(seconds=0.3)
+OUTAGE = ToolUnavailable("the shop is down", retry_after=timedelta(milliseconds=10))
+
+
+class Shop:
+    """Has one order. Each of ``events`` happens at one request of its kind, in turn."""
+
+    def __init__(self, **events: list[Callable[["Shop"], None]]) -> None:
+        self.status = "none"
+        self.is_paid = False
+        self._events = events
+
+    def ship(self) -> None:
+        self.status = "shipped"
+
+    def fail(self) -> None:
+        raise OUTAGE
+
+    def ship_and_fail(self) -> None:
+        self.ship()
+        self.fail()
+
+    def _request(self, kind: str) -> None:
+        if events := self._events.get(kind):
+            events.pop(0)(self)
+
+    def _is_new(self, _call: Call) -> bool:
+        self._request("ask")
+        return self.status == "new"
+
+    def _cancel(self, _call: Call) -> None:
+        self.status = "cancelled"
+        self._request("cancel")
+
+    def _refund(self, _call: Call) -> None:
+        self._request("refund")
+        self.is_paid = False
+
+    def tools(self, *, is_hold: bool = False, **options: Any) -> list[Any]:
+        declared: dict[str, Any] = {"undo": self._cancel, "undoable": self._is_new, "visible_within": SOON, **options}
+
+        @compensable(**declared)
+        def order(what: str) -> str:
+            """Place an order."""
+            self.status = "new"
+            return what
+
+        @compensable(undo=self._refund, independent_undo=is_hold)
+        def pay(what: str) -> str:
+            """Pay for it."""
+            self.is_paid = True
+            self._request("pay")
+            return what
+
+        return [order, pay]
+
+
+@compensable(undo=lambda _: None)
+def gift_wrap(what: str) -> None:
+    """Wrap an order."""
+    raise ToolRefused(f"no paper for {what}")
+
+
+@contextmanager
+def ran(sagas: Countermand, *tools: Any) -> Generator[tuple[Countermand, SagaReport]]:
+    """Let an agent of a new application call each tool in turn."""
+    name = uuid.uuid4().hex
+    agent: Any = create_agent(says(*(asks(tool.name, what=name) for tool in tools), "Done."), tools)
+    with Countermand(*tools, name=name, settings=sagas.settings) as own:
+        try:
+            report = own.wrap(agent).invoke(GO).report
+        except SagaRolledBack as rolled_back:
+            report = rolled_back.report
+        yield own, report
+
+
+@pytest.mark.parametrize(
+    ("shop", "ending"),
+    [
+        pytest.param(Shop(), ("compensated", "cancelled", False), id="not shipped"),
+        pytest.param(Shop(pay=[Shop.ship]), ("needs_attention", "shipped", True), id="shipped"),
+        pytest.param(Shop(ask=[Shop.fail] * UNDO_ATTEMPTS), ("compensated", "cancelled", False), id="a late yes"),
+        pytest.param(
+            Shop(ask=[Shop.ship_and_fail] * UNDO_ATTEMPTS), ("needs_attention", "shipped", True), id="a late no"
+        ),
+        pytest.param(
+            Shop(refund=[Shop.ship_and_fail] * UNDO_ATTEMPTS),
+            ("needs_attention", "shipped", True),
+            id="shipped while refunds are down",
+        ),
+        pytest.param(Shop(refund=[Shop.ship]), ("needs_attention", "shipped", False), id="shipped during the refund"),
+    ],
+)
+async def test_a_rollback_looks_ahead(sagas: Countermand, shop: Shop, ending: tuple[str, str, bool]) -> None:
+    with ran(sagas, *shop.tools(), gift_wrap) as (own, report):
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, shop.status, shop.is_paid) == ending
+
+
+def test_the_report_says_why_a_saga_stays_whole(sagas: Countermand) -> None:
+    with ran(sagas, *Shop(pay=[Shop.ship]).tools(), gift_wrap) as (_, report):
+        assert [residual.message for residual in report.residuals] == [
+            "order stays in effect: it can no longer be undone",
+            "pay._refund was not run, because step 1 (order) stays in effect",
+        ]
+
+
+@pytest.mark.parametrize(
+    ("options", "is_paid"),
+    [({"is_hold": True}, False), ({"independent_undo": True}, True), ({"undoable": lambda _: "shipped"}, True)],
+    ids=["an independent undo runs", "its own no still counts", "only True is a yes"],
+)
+def test_what_a_no_holds_up(sagas: Countermand, options: dict[str, Any], *, is_paid: bool) -> None:
+    shop = Shop(pay=[Shop.ship])
+
+    with ran(sagas, *shop.tools(**options), gift_wrap) as (_, report):
+        assert (report.state, shop.status, shop.is_paid) == ("needs_attention", "shipped", is_paid)
+
+
+@pytest.mark.parametrize(
+    ("choice", "status", "ending"),
+    [
+        (ResidualAction.ACCEPT, "shipped", ("committed", "shipped", True)),
+        (ResidualAction.KEEP, "shipped", ("partly_compensated", "shipped", False)),
+        (ResidualAction.OVERWRITE, "shipped", ("compensated", "cancelled", False)),
+        (ResidualAction.RETRY, "shipped", ("needs_attention", "shipped", True)),
+        (ResidualAction.RETRY, "new", ("compensated", "cancelled", False)),
+    ],
+)
+async def test_an_operator_decides(
+    sagas: Countermand, choice: ResidualAction, status: str, ending: tuple[str, str, bool]
+) -> None:
+    shop = Shop(pay=[Shop.ship])
+    with ran(sagas, *shop.tools(), gift_wrap) as (own, report):
+        shop.status = status
+
+        await decide(
+            await own.client(), report.id, ResidualDecision(step_no=1, choice=choice, by="ada", reason="I have checked")
+        )
+
+        assert (own.report(report.id).state, shop.status, shop.is_paid) == ending
+
+
+def test_a_shipped_order_is_not_revoked(sagas: Countermand) -> None:
+    shop = Shop(pay=[Shop.ship])
+
+    with ran(sagas, *shop.tools()) as (own, report), pytest.raises(NotRevocable, match="can no longer be undone"):
+        own.revoke(report.id, by="ada", reason="not wanted")
+
+    assert (shop.status, shop.is_paid) == ("shipped", True)
+
+
+async def test_our_own_cancellation_is_no_obstacle(sagas: Countermand) -> None:
+    shop = Shop(cancel=[Shop.fail])
+
+    with ran(sagas, *shop.tools(probe=lambda _: shop.status in {"new", "shipped"}), gift_wrap) as (own, report):
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, shop.status, shop.is_paid) == ("compensated", "cancelled", False)
+
+
+def test_an_undo_without_a_result_needs_a_probe_to_ask_about() -> None:
+    with pytest.raises(ToolDeclarationError, match="undoable= needs probe="):
+        Shop().tools(undo_by="reference")
+
+
+@pytest.mark.parametrize(
+    ("undo_by", "has_probe", "ending"),
+    [
+        ("values", False, ("compensated", 1)),
+        ("values", True, ("needs_attention", 1)),
+        ("id", False, ("compensated", 0)),
+    ],
+)
+async def test_an_undo_that_has_answered_is_repeated_only_by_id(
+    sagas: Countermand, undo_by: Any, ending: tuple[str, int], *, has_probe: bool
+) -> None:
+    """The item shows just after the undo has missed it. Only an id says that it is not the customer's next one."""
+    cart: list[str] = []
+
+    def remove(call: Call) -> UndoResult:
+        if cart:
+            cart.clear()
+            return UndoResult(effective=True)
+        cart.append(call.args["what"])
+        return UndoResult(effective=False)
+
+    @compensable(undo=remove, undo_by=undo_by, probe=(lambda _: bool(cart)) if has_probe else None, visible_within=SOON)
+    def add(what: str) -> str:
+        """Add an item."""
+        return what
+
+    with ran(sagas, add, gift_wrap) as (own, report):
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, len(cart)) == ending
