@@ -6,6 +6,7 @@ RUN := .venv/.embedded
 DEV := .venv/.dev
 PROGRAMS := .venv/.programs
 DOCS := .venv/.docs
+SHOP := .venv/shop/.installed
 DEMO := examples/order_desk
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
@@ -15,7 +16,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-integration test-compose test-kubernetes test-network test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web shop shop-setup test test-all test-integration test-compose test-kubernetes test-network test-live test-system system-programs unit coverage simulate programs fuzz crash shapes proofs freeze bench check lint types contracts docs fmt pins clean
 
 help:
 	@grep -hE '^([a-z-]+:.*## |##@ )' $(MAKEFILE_LIST) | sed -e 's/^[a-z]/  &/' -e 's/:.*## /\t/' -e 's/^##@ //' | expand -t 21
@@ -48,6 +49,13 @@ $(DEV): requirements/dev.txt $(RUN)
 	@$(BYTECODE)
 	@touch $@
 
+# django-oscar has an environment of its own. In .venv, pytest would load the plugin of one of its dependencies.
+$(SHOP): requirements/shop.txt | .venv/.created
+	@echo "Installing django-oscar in $(@D) ..."
+	@$(BIN)/python -m venv --without-pip $(@D)
+	@PIP_PYTHON=$(@D) $(INSTALL) --require-hashes -r $<
+	@touch $@
+
 ##@ Every day
 
 setup: $(DEV) ## set up .venv with everything that development needs
@@ -63,6 +71,11 @@ chat: $(RUN) ## chat with the four agents of the order desk (starts its own serv
 
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
 	@$(RECORDED) $(BIN)/countermand web
+
+shop: $(RUN) $(SHOP) ## chat with an ordering agent for a real shop, django-oscar (installs it, and starts its own servers)
+	@$(BIN)/python examples/shop/with_shop.py $(BIN)/countermand chat $(UNLESS_OUTCOME)
+
+shop-setup: $(RUN) $(SHOP)
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
@@ -102,7 +115,7 @@ coverage: $(DEV) ## the branch coverage of saga, agents, tools and cache in the 
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report
 
-system-programs: $(DEV) ## install the system tier's programs from conda-forge, and as root from Debian
+system-programs: $(DEV) $(SHOP) ## install the system tier's programs from conda-forge, and as root from Debian
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
 
 # Four processes keep two cores busy, because these tests wait for leases and timeouts a third of their time.
@@ -189,6 +202,7 @@ pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes
 	$(COMPILE) --extra embedded --extra web --extra prices --extra secrets -c requirements/dev.txt -o requirements/embedded.txt $(PROJECTS)
 	$(COMPILE) $(addprefix --extra ,mcp notifications postgres prices scripts secrets telemetry web) -c requirements/dev.txt -o requirements/image.txt $(PROJECTS)
 	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
+	$(COMPILE) -o requirements/shop.txt examples/shop/pyproject.toml
 
 clean: ## remove .venv and caches
 	rm -rf .venv build dist .cache .pytest_cache .ruff_cache
