@@ -72,7 +72,8 @@ class Books:
         for customer, name, quantity in self._shop(
             "SELECT username, title, quantity FROM ("
             " SELECT basket_id, title, quantity FROM basket_line JOIN catalogue_product p ON p.id = product_id"
-            " UNION ALL SELECT basket_id, code, 1 FROM basket_basket_vouchers JOIN voucher_voucher v ON v.id = voucher_id"
+            " UNION ALL SELECT basket_id, code, 1 FROM basket_basket_vouchers"
+            " JOIN voucher_voucher v ON v.id = voucher_id"
             ") JOIN basket_basket b ON b.id = basket_id JOIN auth_user u ON u.id = owner_id WHERE status = 'Open'"
         ):
             carts.setdefault(customer, {})[name] = quantity

@@ -37,7 +37,7 @@ class Shop:
 
     def lines(self) -> dict[int, Json]:
         """The open cart's lines, by product."""
-        return {line["product_id"]: line for line in self.request("GET", self.cart()["lines"])}
+        return {_id_in(line["product"]): line for line in self.request("GET", self.cart()["lines"])}
 
     def quantity(self, product: int) -> int:
         """How many of a product the cart has."""
@@ -66,15 +66,24 @@ class Shop:
 
     def check_out(self, cart: int, total: str) -> Json:
         """Turn a cart into an order. Oscar refuses if it has another total."""
-        return self.request("POST", "checkout/", basket=f"/api/baskets/{cart}/", total=total)
+        return _order(self.request("POST", "checkout/", basket=f"/api/baskets/{cart}/", total=total))
 
     def orders(self) -> dict[int, Json]:
         """The orders that are not cancelled, by cart, the newest first."""
-        return {order["basket_id"]: order for order in self.request("GET", "orders/") if order["status"] != "Cancelled"}
+        orders = map(_order, self.request("GET", "orders/"))
+        return {order["cart"]: order for order in orders if order["status"] != "Cancelled"}
 
     def cancel(self, number: str) -> None:
         """Cancel an order, and put its goods and its coupon back into the cart."""
         self.request("POST", f"orders/{number}/cancel/")
+
+
+def _id_in(url: str) -> int:
+    return int(url.split("/")[-2])
+
+
+def _order(order: Json) -> Json:
+    return {"cart": _id_in(order["basket"])} | {name: order[name] for name in ("number", "status", "total_incl_tax")}
 
 
 def _reason(body: Json) -> str:

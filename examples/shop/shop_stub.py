@@ -19,7 +19,7 @@ def handle(request: str) -> Generator[tuple[str, dict[str, object]], Any, str]:
     if card and "invoice" in request:
         if not (orders := (yield "list_orders", {})["orders"]):
             return "You have no order."
-        yield "pay_invoice", {"cart": orders[0]["basket_id"], "card": card[0]}
+        yield "pay_invoice", {"cart": orders[0]["cart"], "card": card[0]}
         return f"Order {orders[0]['number']} is paid."
 
     products = yield "list_products", {}

@@ -41,7 +41,7 @@ def view_cart() -> dict[str, Json]:
 
 @read_only
 def list_orders() -> dict[str, Json]:
-    """List the customer's orders, the newest first. An order's basket_id is its cart."""
+    """List the customer's orders, the newest first."""
     return {"orders": list(shop().orders().values())}
 
 

@@ -3,9 +3,12 @@
 
 import os
 import secrets
+import warnings
 
 import oscar
 from oscar.defaults import *  # noqa: F403 - as Oscar's documentation says
+
+warnings.filterwarnings("ignore", "You need to implement a view named 'api-payment'")  # the agent takes the payments
 
 SECRET_KEY = secrets.token_hex()
 ALLOWED_HOSTS = ["127.0.0.1"]
@@ -44,5 +47,3 @@ OSCAR_ORDER_STATUS_PIPELINE = {
     "Shipped": ["Delivered"],
 }
 OSCARAPI_INITIAL_ORDER_STATUS = "Pending"
-OSCARAPI_BASKETLINE_FIELDS = ["url", "product_id", "quantity"]
-OSCARAPI_ORDER_FIELDS = ["number", "basket_id", "status", "total_incl_tax"]

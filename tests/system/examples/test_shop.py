@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import AsyncGenerator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -27,8 +27,9 @@ class Customer:
     books: Books
 
     async def say(self, *messages: str) -> str:
-        ran = await self.commands.run(
-            "chat", "--user", self.name, "--session", self.name, "--yes", piped="\n".join(messages) + "\n"
+        logged_in = replace(self.commands, environment=self.commands.environment | {"LOGNAME": self.name})
+        ran = await logged_in.run(
+            "chat", "--session", self.name, "--yes", piped="\n".join(messages) + "\n"
         )
         said = ran.out + ran.err
         print(said)  # noqa: T201 - shown if the test fails
