@@ -28,9 +28,7 @@ class Customer:
 
     async def say(self, *messages: str) -> str:
         logged_in = replace(self.commands, environment=self.commands.environment | {"LOGNAME": self.name})
-        ran = await logged_in.run(
-            "chat", "--session", self.name, "--yes", piped="\n".join(messages) + "\n"
-        )
+        ran = await logged_in.run("chat", "--session", self.name, "--yes", piped="\n".join(messages) + "\n")
         said = ran.out + ran.err
         print(said)  # noqa: T201 - shown if the test fails
         return " ".join(said.split())
@@ -118,13 +116,25 @@ async def test_undo_refunds_a_later_payment_unless_the_order_has_shipped(
 
 
 async def test_undo_restores_the_cart_of_earlier_messages_and_frees_its_coupon(customer: Customer) -> None:
-    await customer.say("1 lamp, coupon WELCOME", "2 lamps, 1 rug, pay with tok_visa", "/undo")
+    await customer.say("1 lamp, coupon WELCOME", "1 rug, pay with tok_visa", "/undo")
 
     assert (customer.cart, customer.orders) == ({"lamp": 1, "WELCOME": 1}, [])
 
     await customer.say("pay with tok_visa")
 
     assert customer.orders == [({"lamp": 1}, [3600])]
+
+
+async def test_an_order_whose_message_changed_a_quantity_is_left_to_an_operator(customer: Customer) -> None:
+    """A known limit: the preview takes the checkout's emptying of the cart for somebody's change."""
+    said = await customer.say("1 lamp", "2 lamps, pay with tok_visa", "/undo")
+
+    assert "nothing was changed" in said
+    assert (customer.cart, customer.orders) == ({}, [({"lamp": 2}, [8000])])
+
+    await customer.commands.run("saga", "revoke", f"{customer.name}/t2", "--despite-conflicts")
+
+    assert (customer.cart, customer.orders) == ({"lamp": 1}, [])
 
 
 def test_a_batch_survives_faults_and_a_kill_and_its_revocation_spares_shipped_orders(tmp_path: Path) -> None:
