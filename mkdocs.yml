@@ -99,6 +99,7 @@ nav:
   - Reference:
       - docs/reference/install.md
       - docs/reference/runs.md
+      - docs/reference/databases.md
       - docs/reference/repeats.md
       - docs/reference/tools.md
       - docs/reference/tool-kits.md

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import get_type_hints
 
-from countermand.saga.pipeline.attempts import in_thread
+from countermand.saga.client.caller_threads import in_thread_of_call
 
 Function = Callable[..., object]
 
@@ -18,7 +18,7 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
         returned = call()
     else:
         # Sync code would block the worker's event loop.
-        returned = await in_thread(call)
+        returned = await in_thread_of_call(call)
     while inspect.isawaitable(returned):
         returned = await returned
     return returned

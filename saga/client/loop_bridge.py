@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from concurrent.futures import Executor, Future
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from queue import SimpleQueue
 from typing import Any, Generic, ParamSpec, TypeVar
@@ -108,12 +108,14 @@ class WaitingCaller(ABC):
 
     Attributes:
         loop: The event loop on which the caller runs, if any.
+        thread: The thread on which it runs.
         left: Whether the caller has stopped waiting, as after a cancellation.
         continues_after_leaving: Set by a coroutine whose further jobs must be done even if the caller has left.
     """
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop() if is_on_loop() else None
+        self.thread = threading.current_thread()
         self._context = copy_context()
         self.left = False
         self.continues_after_leaving = False
@@ -126,7 +128,7 @@ class WaitingCaller(ABC):
         """Run ``sync`` in a sync caller, or ``asynchronous`` in an async one. Raises ``CallerCancelled``."""
         job = _job_for(sync, asynchronous, *args, **kwargs)
         self.offer(job)
-        outcome = await _outcome_of(job)
+        outcome = await outcome_of(job)
         if not outcome.cancelled():
             return outcome.result()
         # The job was withdrawn, because the caller has left.
@@ -140,7 +142,7 @@ class WaitingCaller(ABC):
         """Like ``call``, but also after the caller has left: in another thread, or in another task on its loop."""
         job = _job_for(sync, asynchronous, *args, **kwargs)
         self._do_in_background(job)
-        outcome = await _outcome_of(job)
+        outcome = await outcome_of(job)
         if outcome.cancelled():
             raise CallerCancelled
         return outcome.result()
@@ -159,6 +161,14 @@ class WaitingCaller(ABC):
             self._do_in_background(job)
         else:
             self.send(job)
+
+    def running_jobs(self) -> set[CallerJob[Any]]:
+        """The jobs that the caller is busy with, and that a further one would have to wait for."""
+        return {job for job in self._jobs if job.outcome.running() and not job.is_concurrent}
+
+    def in_context(self, job: CallerJob[T]) -> CallerJob[T]:
+        """A copy of a sync job that has this caller's context variables, whichever caller does it."""
+        return replace(job, run=partial(self._context.copy().run, job.run))
 
     def start_in_background(self, job: CallerJob[Any]) -> None:
         """Begin a job in the caller's context, also if the caller has left."""
@@ -187,9 +197,11 @@ def _job_for(
     return CallerJob(partial(sync, *args, **kwargs), arun)
 
 
-async def _outcome_of(job: CallerJob[T]) -> asyncio.Future[T]:
+async def outcome_of(job: CallerJob[T]) -> asyncio.Future[T]:
     """Wait until a job is done or withdrawn. A plain ``await`` would take its withdrawal for our own cancellation."""
     outcome = asyncio.wrap_future(job.outcome)
+    # After our own cancellation nobody reads the job's error, of which asyncio would warn.
+    outcome.add_done_callback(lambda _: outcome.cancelled() or outcome.exception())
     await asyncio.wait([outcome])
     return outcome
 

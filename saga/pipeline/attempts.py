@@ -18,19 +18,19 @@ such attempt until its code returns, and reports a late result to the saga, whic
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TypeVar
+from typing import ParamSpec, TypeVar
 
 from temporalio import activity
 from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
+from typing_extensions import override
 
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, RetryActivityInput
 from countermand.saga.model.errors import FaultKind, NotCalled, NotStarted, ToolRefused, ToolUnavailable
@@ -43,9 +43,12 @@ from countermand.saga.model.types import FrozenModel, JsonObject, StepContext
 _logger = logging.getLogger("countermand")
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 THREADS = 128
 """The most threads of one tool's call, undo, probe or price in a worker. They are started as they are needed."""
+
+_THREAD_NAME = "countermand-tool"
 
 CALLER_LEFT = "not run, because its caller stopped waiting"
 
@@ -96,11 +99,27 @@ class LateResult(FrozenModel):
         return RetryActivityInput(activity=HOLD_LATE, args=(self,))
 
 
+class _FreshThreads(ThreadPoolExecutor):
+    """A bounded pool that runs each function on a new thread, so that none inherits another's thread-local state.
+
+    A framework resets a thread's database connection between its requests, but nothing would do so in our threads. One
+    broken connection would fail every later undo there.
+    """
+
+    @override
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        def on_new_thread() -> T:
+            with ThreadPoolExecutor(1, _THREAD_NAME) as thread:
+                return thread.submit(fn, *args, **kwargs).result()
+
+        return super().submit(on_new_thread)
+
+
 class AttemptSupervisor:
     """The attempts of one worker, until they really end: a thread can't be cancelled, and a process can be paused."""
 
     def __init__(self) -> None:
-        self._threads = defaultdict[str, Executor](lambda: ThreadPoolExecutor(THREADS, "countermand-tool"))
+        self._threads = dict[str, Executor]()
         # The step key of each attempt that may still have its effect.
         self._followed: dict[asyncio.Task[JsonObject], str] = {}
         # The event loop keeps only weak references to tasks.
@@ -108,7 +127,7 @@ class AttemptSupervisor:
 
     @asynccontextmanager
     async def limited(
-        self, tool: ToolSpec, operation: str, limit: timedelta | None, allowance: timedelta
+        self, tool: ToolSpec, operation: str, limit: timedelta | None, allowance: timedelta, *, reuses_threads: bool
     ) -> AsyncGenerator[None]:
         """Run the body with its function's threads, and interrupt it with ``ToolUnavailable`` at its time limit.
 
@@ -120,10 +139,15 @@ class AttemptSupervisor:
             operation: Which of its functions runs.
             limit: How long that code may take; None for no limit.
             allowance: How long it may wait to start.
+            reuses_threads: Whether it may get a thread that has run this function before.
         """
         seconds = None if limit is None else limit.total_seconds()
         timeout = asyncio.timeout(seconds)
-        threads = self._threads[f"{operation} {tool.name}"]
+        function = f"{operation} {tool.name}"
+        if function not in self._threads:
+            pool = ThreadPoolExecutor if reuses_threads else _FreshThreads
+            self._threads[function] = pool(THREADS, _THREAD_NAME)
+        threads = self._threads[function]
         running = _CurrentAttempt(tool, threads, timeout, limit=seconds, allowance=allowance.total_seconds())
         try:
             async with timeout:

@@ -88,9 +88,12 @@ class AttemptPipeline:
         """Run the body as one attempt. Raises ``ToolUnavailable`` at its timeout."""
         if not request.has_rate_slot:
             await self.wait_for_rate_slot(request.tool)
+        is_call = request.operation is ToolOperation.CALL
         async with (
             self._observed(request),
-            self.attempts.limited(request.tool, request.operation, request.timeout, request.start_allowance),
+            self.attempts.limited(
+                request.tool, request.operation, request.timeout, request.start_allowance, reuses_threads=is_call
+            ),
         ):
             with bound(_current, self):
                 yield

@@ -25,6 +25,7 @@ from langchain_core.runnables.config import RunnableConfig, var_child_runnable_c
 from pydantic import JsonValue
 from temporalio import activity
 
+from countermand.saga.client.caller_threads import CallerThread, thread_of_call
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
 from countermand.saga.model.toolset import bound, runs_on_worker
@@ -65,10 +66,11 @@ class _CapturedResult:
 
 @dataclass
 class CapturedCallContext:
-    """The context variables of a call, the application's entries of its ``configurable``, and what it has returned."""
+    """A call's context variables, the application's entries of its ``configurable``, its thread and its result."""
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
+    thread: CallerThread | None = None
     _held: _CapturedResult | None = None
 
     def hold(self, result: object) -> None:
@@ -210,6 +212,7 @@ def _in_call_context(function: Callable[..., Awaitable[T]]) -> Callable[..., Awa
             for variable, value in variables.items():
                 stack.enter_context(bound(variable, value))
             stack.enter_context(bound(held_result, context.held()))
+            stack.enter_context(bound(thread_of_call, context.thread))
             if context.settings:
                 # This is where ``ensure_config`` and a ``RunnableConfig`` parameter get their ``configurable``.
                 stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))

@@ -379,6 +379,8 @@ class StepCall:
             caller,
             partial(self._code.job, invocation),
         )
+        thread = transaction.caller_threads.add(caller)
+        self._code.context.thread = None if dispatcher.detached else thread
         with transaction.call_log.sending() as state_delta:
             call = transaction.saga_client.call(
                 request.model_copy(update={"notes": state_delta}), dispatcher, transaction.decisions

@@ -47,6 +47,7 @@ async def finish(transaction: Transaction, error: BaseException | None, caller: 
     Raises:
         CountermandError: The saga's outcome is not known.
     """
+    transaction.caller_threads.add(caller)
     span = transaction.span
     try:
         finished = await _finish(transaction, error, caller)

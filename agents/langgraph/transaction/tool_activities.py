@@ -8,7 +8,8 @@ So each process has a task queue of its own, and the activity hands the attempt 
     the activity   ``ToolActivities.own`` finds the dispatcher, and offers the attempt to the waiting graph
     the graph      runs the tool's code; its result becomes that of the activity
 
-An undo needs no graph. If the process has died, any other process runs the undo, as ``ToolActivities.recorded``.
+An undo needs no graph, though a sync one prefers its call's thread: see ``saga/client/caller_threads.py``.
+If the process has died, any other process runs the undo, as ``ToolActivities.recorded``.
 """
 
 import asyncio
@@ -124,10 +125,7 @@ class AttemptDispatcher:
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         """Stand in for the tool's function in the activity: offer the attempt to the caller, and await its result."""
         if step.for_undo:
-            # The rollback needs this attempt, so neither ``close`` nor the caller's leaving withdraws it.
-            resend = replace(self._attempt(step), threads=threads_of_attempt(), is_concurrent=True)
-            self._caller.start_in_background(resend)
-            return await await_call(resend.outcome, resend.started, resend.interrupt)
+            return await self._resend_for_undo(step)
         if self._closed:
             raise NotCalled(CALLER_LEFT)
         attempt = replace(self._attempt(step), threads=threads_of_attempt())
@@ -137,6 +135,21 @@ class AttemptDispatcher:
         self._attempts.append(attempt)
         self._caller.offer(attempt)
         return await await_call(attempt.outcome, attempt.started, attempt.interrupt)
+
+    async def _resend_for_undo(self, step: StepContext) -> BaseModel:
+        """Repeat the call where its undo will run. Neither ``close`` nor the caller's leaving prevents that."""
+        if self.context.thread and (waiting := self.context.thread.waiting_caller()):
+            resend = self._caller.in_context(self._attempt(step))
+            waiting.offer(resend)
+            try:
+                return await await_call(resend.outcome, resend.started)
+            except NotCalled:
+                # A caller that leaves withdraws the jobs that it has not begun.
+                if not waiting.left or activity.is_cancelled():
+                    raise
+        resend = replace(self._attempt(step), threads=threads_of_attempt(), is_concurrent=True)
+        self._caller.start_in_background(resend)
+        return await await_call(resend.outcome, resend.started, resend.interrupt)
 
 
 class ToolActivities:

@@ -33,6 +33,7 @@ from countermand.agents.langgraph.transaction.audit_buffer import AuditDecisionB
 from countermand.agents.langgraph.transaction.engine import TransactionEngine
 from countermand.agents.langgraph.transaction.read_tracker import ReadTracker
 from countermand.agents.langgraph.transaction.run_recorder import RunRecorder
+from countermand.saga.client.caller_threads import CallerThreads
 from countermand.saga.client.loop_bridge import EngineWork, WaitingCaller
 from countermand.saga.client.saga_client import SagaClient
 from countermand.saga.history.temporal_queries import unreachable_means
@@ -160,6 +161,7 @@ class Transaction:
         reads: What the run has read, as far as the policy needs to know.
         decisions: The model calls and local refusals that the next request reports to the saga.
         active_runs: The graph runs and nested blocks that have neither ended nor been interrupted.
+        caller_threads: The application's Python threads, which run the undos of their own calls while they wait.
         thread_id: The thread of the first run that has one.
         threads: The threads on which the transaction has run.
         earlier: What the thread has spent and read in its earlier sagas.
@@ -193,6 +195,7 @@ class Transaction:
         self.reads = ReadTracker(self.graph_tools)
         self.decisions = AuditDecisionBuffer(engine)
         self.active_runs: set[object] = set()
+        self.caller_threads = CallerThreads()
 
         self.thread_id = ""
         self.threads: dict[object, TransactionObserver] = {}
