@@ -14,10 +14,6 @@ from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, StepC
 ResultT = TypeVar("ResultT", default=Any)
 
 
-class ResultNotKnown(ToolRefused):
-    """A function has asked for the result of a call that has none."""
-
-
 class Call(Generic[ResultT]):
     """A call of a tool, as its undo, its probe and the other functions of its declaration see it.
 
@@ -49,7 +45,7 @@ class Call(Generic[ResultT]):
         self._step = step
         self._principal = step.principal if step else principal
         self._result: object = None
-        self._why_no_result: ToolError | None = ResultNotKnown(
+        self._why_no_result: ToolError | None = ToolRefused(
             "it needs the call's result, which is not known: check the call at its provider"
         )
 

@@ -271,9 +271,9 @@ def _message_of(error: Exception) -> str:
     return error.message if error.type in {None, UNAVAILABLE} else f"{error.type}: {error.message}"
 
 
-def failure(message: str, kind: str = UNAVAILABLE, *, final: bool = True) -> ApplicationError:
+def failure(message: str, kind: str = UNAVAILABLE, *details: object, final: bool = True) -> ApplicationError:
     """Build an ``ApplicationError`` that fails an activity without being logged by the worker."""
-    return ApplicationError(message, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
+    return ApplicationError(message, *details, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
 
 
 @asynccontextmanager

@@ -173,6 +173,7 @@ def delete_issue(call: Call[Json]) -> None:
     undo=delete_issue,
     undo_by="id",
     undoable=has_no_reply,
+    ids={"result.number": "issue"},
     probe=find_issue,
     probe_by="key",
     lands_within=MOMENT,

@@ -149,14 +149,14 @@ def _search_terms(
 
     searchable += [("tool", step.tool) for step in steps]
     for step in steps:
-        ids = ids_in([step.args, step.result], _declared_id_fields(step, tools))
+        ids = ids_in([step.args, step.result], declared_id_fields(step, tools))
         searchable += [("id", id_) for id_ in ids]
 
     distinct = list(dict.fromkeys(searchable))
     return frozenset(term(kind, value) for kind, value in distinct[:_MAX_TERMS])
 
 
-def _declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
+def declared_id_fields(step: RecordedStep, tools: Toolset) -> set[str]:
     """Return the arguments and result fields that a step's tool declares to be ids."""
     tool = tools.find(step.tool)
     if tool is None:

@@ -20,9 +20,9 @@ from countermand.saga.model.conflicts import in_words, shown_fields
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
-from countermand.saga.model.toolset import tools_of
+from countermand.saga.model.toolset import Toolset, tools_of
 from countermand.saga.model.types import ID_PATTERN, EffectKind, FrozenModel, Principal, Text
-from countermand.saga.records.search import SagaFilters, contents_of, ids_in, net_amounts
+from countermand.saga.records.search import SagaFilters, contents_of, declared_id_fields, ids_in, net_amounts
 from countermand.saga.recovery.undo_saga import NotRevocable
 
 CHOOSE = "countermand.choose_sagas"
@@ -270,11 +270,11 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
     for step in in_effect:
         tool = tools.find(step.tool)
         if tool is not None and tool.effect is EffectKind.IRREVERSIBLE:
-            steps.append(_selected_step(step, undo=None))
+            steps.append(_selected_step(step, tools, undo=None))
             continue
         # An unknown tool counts as undoable: the worker of the saga's own queue may have a tool that this one lacks.
         undo = "" if tool is None else describe_undo(tool)
-        steps.append(_selected_step(step, undo))
+        steps.append(_selected_step(step, tools, undo))
         undoable.append(step)
 
     return SelectedSaga(
@@ -290,14 +290,13 @@ def selected_saga(client: Client, record: ClosedSaga) -> SelectedSaga:
     )
 
 
-def _selected_step(step: RecordedStep, undo: str | None) -> SelectedStep:
+def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> SelectedStep:
     """Describe a step. It changes what it has locked or created, and uses whatever its arguments may name.
 
     A ``mark`` is a digest that identifies such an object, so that sagas with an object in common are undone in order.
     """
     locked = [short_digest(["lock", name]) for name in step.call.locks]
-    # With the empty set, only fields that are named like ids count, and none that the tool declares to be ids.
-    returned_ids: list[JsonValue] = list(ids_in(step.result, set()))
+    returned_ids: list[JsonValue] = list(ids_in(step.result, declared_id_fields(step, tools)))
     created = list(references_in(returned_ids))[:_MOST_REFERENCES]
     return SelectedStep(
         no=step.no,

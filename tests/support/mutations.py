@@ -11,6 +11,7 @@ _RETURNED = "tests/integration/simulation/test_simulation.py::test_no_effect_rem
 _SHOP = "tests/integration/simulation/test_shop.py::test_every_call_has_its_own_effect_once"
 _SUM = "tests/integration/simulation/test_shop.py::test_a_resend_waits_for_every_part_of_the_sum"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
+_ORDERS = "tests/integration/saga/revocation/test_machine.py::test_a_shipped_order_stays_paid_and_any_other_is_undone"
 _RECOVERY = "saga/execution/forward_recovery.py"
 _RULES = "saga/execution/recovery_rules.py"
 _ATTRIBUTION = "saga/execution/attribution.py"
@@ -273,6 +274,14 @@ ALL = {
     "simulation that trusts a probe which lags": Mutation(
         _RETURNED,
         (Change("saga/execution/undo_verification.py", "if may_be_hidden and not has_hit_effect:", "if False:"),),
+    ),
+    "orders whose undos do not look ahead": Mutation(
+        _ORDERS,
+        (Change("saga/execution/step.py", "return is_ahead and ", "return False and "),),
+        "a shipped order was undone",
+    ),
+    "orders whose preview ignores an objection": Mutation(
+        _ORDERS, (Change("saga/revocation/preview.py", "undo_preview.objection or obstacle", "obstacle"),)
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

@@ -102,6 +102,7 @@ class Tracker:
         @compensable(
             undo=undo,
             undo_by="id",
+            ids={"result.number": "issue"},
             undoable=has_no_comment if asks else None,
             lands_within=PROMPT,
             visible_within=PROMPT,

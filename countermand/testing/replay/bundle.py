@@ -19,7 +19,7 @@ from countermand.agents.langgraph.transaction.run_recorder import (
     for_recording,
 )
 from countermand.saga.history.steps import RecordedStep, decode, failure_message, scheduled_event_id
-from countermand.saga.model.activity_inputs import REFUSED, ProposedCall, StepInput
+from countermand.saga.model.activity_inputs import CONFLICT, REFUSED, ProposedCall, StepInput, UndoInput
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.exception_formatting import as_one_line
 from countermand.saga.model.masking import without_keys
@@ -71,15 +71,16 @@ class BundledStep(FrozenModel):
         return cls.model_validate({"tool": step.tool, "outcome": step.outcome, "undo": undo, **masked})
 
 
-LOOKUP_INPUTS = {"price": ProposedCall, "owns": ProposedCall, "read": StepInput}
+LOOKUP_INPUTS = {"price": ProposedCall, "owns": ProposedCall, "read": StepInput, "undoable": UndoInput}
 """The input of each kind of lookup. The type of a lookup's activity is ``<tool>.<kind>``."""
 
 
 class BundledLookup(FrozenModel):
-    """What a saga has asked a tool before a call. The answer may have stopped the call, which then has no step.
+    """What a saga has asked a tool before a call or an undo. A call that the answer has stopped has no step.
 
     Attributes:
-        kind: The call's price, whether the user owns its ids, or the object that it updates, which is not recorded.
+        kind: The call's price, whether the user owns its ids, or the object that it updates, which is not recorded;
+            or whether it may still be undone, where a refusal means no.
         args: The call's arguments.
         price: The answer of ``price``.
         is_owner: The answer of ``owns``.
@@ -88,7 +89,7 @@ class BundledLookup(FrozenModel):
     """
 
     tool: str
-    kind: Literal["price", "owns", "read"]
+    kind: Literal["price", "owns", "read", "undoable"]
     args: JsonValue
     price: Money | None = None
     is_owner: bool = False
@@ -96,7 +97,7 @@ class BundledLookup(FrozenModel):
     is_refusal: bool = False
 
     @classmethod
-    def of(cls, tool: str, kind: str, given: ProposedCall | StepInput) -> Self:
+    def of(cls, tool: str, kind: str, given: ProposedCall | StepInput | UndoInput) -> Self:
         """Describe a lookup by its activity's input, without an answer."""
         return cls.model_validate({"tool": tool, "kind": kind, "args": for_recording(given.args)})
 
@@ -221,9 +222,9 @@ async def _lookups(client: Client, saga_id: str) -> list[BundledLookup]:
         if lookup and failure.HasField("application_failure_info"):
             # The error of an ownership check may describe another user's data, and no model gets to read it.
             error = "failed" if lookup.kind == "owns" else for_recording(await failure_message(converter, failure))
-            is_refusal = failure.application_failure_info.type == REFUSED
+            is_refusal = failure.application_failure_info.type in {REFUSED, CONFLICT}
             answered.append(lookup.model_copy(update={"error": error, "is_refusal": is_refusal}))
-        elif lookup and result.payloads:
+        elif lookup and event.HasField("activity_task_completed_event_attributes"):
             answered.append(await _with_answer(lookup, converter, result))
     return answered
 
@@ -234,7 +235,7 @@ async def _with_answer(lookup: BundledLookup, converter: DataConverter, result: 
             return lookup.model_copy(update={"price": await decode(converter, result, Money)})
         case "owns":
             return lookup.model_copy(update={"is_owner": await decode(converter, result, bool)})
-        case "read":
+        case "read" | "undoable":
             return lookup
 
 

@@ -1,4 +1,4 @@
-"""Stubs what a replay's worker would run: undos, probes, prices, owners, and the calls that need a worker.
+"""Stubs what a replay's worker would run: undos, probes, lookups, and the calls that need a worker.
 
 ``ToolResultPlayer`` stubs only code that runs within the graph. Everything else that would reach a provider is an
 activity, and is intercepted here. If the bundle says that the undo of step 1 was done, that undo's activity returns
@@ -18,6 +18,7 @@ from typing_extensions import override
 from countermand.agents.langgraph.transaction.run_recorder import for_recording
 from countermand.application.client import Countermand
 from countermand.saga.model.activity_inputs import (
+    CONFLICT,
     REFUSED,
     STEP_ID,
     UNAVAILABLE,
@@ -27,6 +28,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
+from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.types import CallOutcome, ObjectSnapshot, ProbeAnswer
 from countermand.testing.harness import ToolInterceptor, failure, input_of
 from countermand.testing.recorded_responses import CallNotRecorded
@@ -74,6 +76,11 @@ class RecordedProviders(ToolInterceptor):
         if kind == "probe":
             return self._recorded_probe(tool, input_of(given, StepInput))
         recorded = self._player.take_lookup(BundledLookup.of(tool, kind, input_of(given, LOOKUP_INPUTS[kind])))
+        if kind == "undoable":
+            # A question without an answer was repeated in the background, and the recorded undos show how that ended.
+            if recorded.is_refusal:
+                raise failure(recorded.error or _AS_RECORDED, CONFLICT, NOT_UNDOABLE.model_dump(mode="json"))
+            return None
         if recorded.error is not None:
             raise failure(recorded.error, REFUSED if recorded.is_refusal else UNAVAILABLE)
         # Only the tool's own undo would use the object that ``read`` returns, and that undo is stubbed too.

@@ -7,8 +7,7 @@ from datetime import timedelta
 
 from langgraph.types import interrupt
 
-from countermand import Call, FrozenModel, Money, ProbeResult, ToolRefused, ToolUnavailable
-from countermand.saga.model.types import UndoResult
+from countermand import Call, FrozenModel, Money, ProbeResult, ToolRefused, ToolUnavailable, UndoResult
 from countermand.tools import ProbeAnswer
 
 CODE = "voucher-4711"

@@ -77,6 +77,17 @@ class LoggedWrite:
             store.create(self.key, self.fields)
 
 
+def limits_for(histories: int) -> settings:
+    # A history takes seconds, so shrinking one would take an hour.
+    return settings(
+        max_examples=histories,
+        stateful_step_count=8,
+        deadline=None,
+        phases=[Phase.generate],
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+
+
 def run_histories(
     application: Application,
     store: Store,
@@ -87,21 +98,13 @@ def run_histories(
 ) -> Counter[str]:
     """Check this many generated histories, and return what has happened in them. Each ``part`` has other ones."""
     figures = Counter[str]()
-    # A history takes seconds, so shrinking one would take an hour.
-    limits = settings(
-        max_examples=histories,
-        stateful_step_count=8,
-        deadline=None,
-        phases=[Phase.generate],
-        suppress_health_check=[HealthCheck.too_slow],
-    )
 
     @seed(part)
     class BoundMachine(RevocationMachine):
         def __init__(self) -> None:
             super().__init__(application, store, faults, figures)
 
-    run_state_machine_as_test(BoundMachine, settings=limits)
+    run_state_machine_as_test(BoundMachine, settings=limits_for(histories))
     print(dict(figures))  # noqa: T201 - the figures of a run
     return figures
 

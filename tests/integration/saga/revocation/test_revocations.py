@@ -37,7 +37,6 @@ from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.revocation.client import RevocationReport, read_status, revocation_lines, stop_revoke
 from countermand.saga.revocation.job import JobPhase
 from countermand.saga.revocation.preview import ExpectedOutcome
-from countermand.tools.adapters.saga_tool import SagaTool
 from tests.support.own_graphs import GO, REAL_TEMPORAL, Desk, asks, says, simulated_settings
 from tests.support.tracker import Issue, Tracker, only
 
@@ -308,31 +307,10 @@ def test_a_new_object_is_revoked_after_its_own_edits_but_not_after_a_persons(tea
     assert (outcomes(preview), [*team.tracker.issues]) == ({commented: "conflict", edited: "undo"}, [1, 2, 4])
 
 
-def editing_the_newest(team: Team) -> SagaTool:
-    """A tool whose arguments and fields have nothing in common with those of ``create``."""
-    issues = team.tracker.issues
-
-    @restorable(
-        read=lambda _: {f"newest {name}": issues[max(issues)][name] for name in ("title", "body")},
-        write=lambda call: team.tracker.update(max(issues), {name.split()[1]: call.value[name] for name in call.value}),
-        locks=team.user,
-    )
-    def edit_newest(field: str, text: str) -> None:
-        team.tracker.update(max(issues), {field: text})
-
-    team.sagas.add(edit_newest)
-    return edit_newest
-
-
-@pytest.mark.parametrize("in_one_saga", [True, False])
-def test_a_new_object_is_revoked_after_edits_that_name_it_differently(team: Team, *, in_one_saga: bool) -> None:
-    edit = editing_the_newest(team)
-    steps = [lambda: team.create("new"), lambda: edit("title", "newer"), lambda: edit("body", "text")]
-    if in_one_saga:
-        team.commit(*steps)
-    else:
-        for step in steps:
-            team.commit(step)
+def test_a_new_object_is_revoked_after_the_later_sagas_that_name_its_declared_id(team: Team) -> None:
+    team.commit(lambda: team.create("new"))
+    team.retitle(3, "newer")
+    team.retitle(3, "newest")
 
     report = team.confirm(team.preview())
 

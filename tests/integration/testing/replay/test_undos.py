@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, CountermandError
+from countermand import Call, Countermand, CountermandError
 from countermand.testing.replay.run import replay_bundle
 from tests.integration.testing.replay.agency import Agency, Bug, two_agents
 from tests.integration.testing.replay.recording import recorded, saved
@@ -132,3 +132,27 @@ async def test_a_fault_does_not_hide_an_earlier_difference(sagas: Countermand) -
 
     with pytest.raises(AssertionError, match=r'step 1 differs:(?s:.*)"train"'):
         replay_bundle(graph, path, fault="book:kill", ending="compensated")
+
+
+@pytest.mark.parametrize(
+    ("last", "answer", "ending"),
+    [("car", True, "compensated"), ("car", False, "needs_attention"), ("taxi", False, "compensated")],
+    ids=["yes", "no", "never asked"],
+)
+async def test_a_stubbed_tool_is_undoable_as_recorded(
+    sagas: Countermand, last: str, ending: str, *, answer: bool
+) -> None:
+    asked: list[str] = []
+
+    def undoable(call: Call) -> bool:
+        asked.append(call.args["what"])
+        return answer or call.args["what"] == "hotel"
+
+    desk = Desk(undoable=undoable)
+    graph = sagas.wrap(desk.agent("book:flight", "book:hotel", f"book:{last}", checkpointer=InMemorySaver()))
+    path = await recorded(sagas, graph, "A trip")
+    asked.clear()
+
+    replay_bundle(graph, path, fault="3" if last == "taxi" else None, ending=ending)
+
+    assert asked == []

@@ -26,11 +26,11 @@ from countermand import (
     SagaReport,
     SagaRolledBack,
     ToolRefused,
+    UndoResult,
     compensable,
     restorable,
 )
 from countermand.operations import ResidualAction, ResidualDecision, decide
-from countermand.saga.model.types import UndoResult
 from countermand.tools import ToolDeclarationError, call_tool
 from tests.support.mcp.shop import load_tools
 from tests.support.own_graphs import GO, THREAD, asks, says

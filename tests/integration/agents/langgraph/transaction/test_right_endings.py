@@ -358,5 +358,5 @@ async def test_a_saga_that_is_partly_undone_cannot_be_accepted(sagas: Counterman
     with pytest.raises(SagaRolledBack) as failed:
         await sagas.wrap(desk.agent("book:a", "book:lost")).ainvoke(GO)
     accept = ResidualDecision(step_no=2, choice=ResidualAction.ACCEPT, by="grace", reason="it is done")
-    with pytest.raises(NoSuchResidual, match="irreversible"):
+    with pytest.raises(NoSuchResidual, match="a step that can't be undone"):
         await decide(await sagas.client(), failed.value.report.id, accept)
