@@ -337,7 +337,7 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     if not held and residuals is not None:
         held = await was_held(client, saga_id)
     # In these cases the residuals workflow has taken the saga over, so its state is the current one.
-    if residuals and (state == SagaState.COMPENSATING or held):
+    if residuals and (state == SagaState.COMPENSATING or held or residuals == SagaState.COMMITTED):
         state = residuals
 
     return RecordedSaga(

@@ -329,14 +329,11 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         raise NotRevocable(f"saga {saga_id!r} was held after a restore, and not all its steps are known")
 
     state = await _state_at_close(client, saga_id)
-    if state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
-        # Its residuals may have been resolved since.
-        state = (await read_saga(client, saga_id)).state
-        if state is SagaState.COMMITTED:
-            raise NotRevocable(
-                f"saga {saga_id!r} was completed after it had stopped past its pivot, so it "
-                "can't be revoked: undo its steps by hand"
-            )
+    has_stopped = state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+    if has_stopped:
+        # Its residuals may have been resolved or accepted since. A repeated request gets the first one's result.
+        is_repeat = await revocation(client, saga_id) is not None
+        state = SagaState.COMMITTED if is_repeat else (await read_saga(client, saga_id)).state
     if state not in LASTING:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed or kept saga can be revoked")
 
@@ -344,6 +341,12 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not EffectKind.READ]
     if not any(tools.named(step.tool).effect is EffectKind.COMPENSABLE for step in steps):
         raise NotRevocable(f"saga {saga_id!r} did nothing that can be undone")
+    has_pivot = any(tools.named(step.tool).effect is EffectKind.IRREVERSIBLE and step.in_effect for step in steps)
+    if has_stopped and has_pivot and state is SagaState.COMMITTED:
+        raise NotRevocable(
+            f"saga {saga_id!r} was completed after it had stopped past its pivot, so it "
+            "can't be revoked: undo its steps by hand"
+        )
     return steps
 
 

@@ -93,6 +93,7 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
     cloud = Cloud(answers, [])
     start = compensable(
         undo=lambda call: cloud.delete(call.args["name"]),
+        undo_by="id",
         probe=lambda call: cloud.find(call.args["name"]),
         lands_within=PROMPT,
         visible_within=PROMPT,
@@ -145,9 +146,9 @@ async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> Non
 
 async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
     cloud = Cloud([NOT_FOUND], [])
-    start = compensable(undo=lambda call: cloud.delete(call.args["name"]), lands_within=PROMPT, visible_within=PROMPT)(
-        cloud.start
-    )
+    start = compensable(
+        undo=lambda call: cloud.delete(call.args["name"]), undo_by="id", lands_within=PROMPT, visible_within=PROMPT
+    )(cloud.start)
 
     first = roll_back(sagas, lambda: start("web"))
     report = await settled(await sagas.client(), first)

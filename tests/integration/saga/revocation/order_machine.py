@@ -15,7 +15,7 @@ from countermand import Countermand, Principal, SagaRolledBack, Selection
 from tests.integration.saga.revocation.shop import Order, Shop
 
 _PICKS = st.integers(0, 9)
-_STAGES = st.sampled_from([0, 1, 2, 2])
+_STAGES = st.sampled_from([0, 0, 1, 2])
 _FAILING_READS = st.sampled_from([0, 0, 1])
 
 
@@ -37,9 +37,11 @@ class OrderMachine(RuleBasedStateMachine):
         self._expected: dict[str, Order] = {}
         self._committed: dict[str, Purchase] = {}
 
-    @initialize(pays_later=st.booleans(), stages=_STAGES)
-    def begin(self, *, pays_later: bool, stages: int) -> None:
-        self.order(pays_later=pays_later, stages=stages, fails=False)
+    @initialize(pays_later=st.booleans())
+    def begin(self, *, pays_later: bool) -> None:
+        """Each history has a packed order and a shipped one."""
+        for stages in (1, 2):
+            self.order(pays_later=pays_later, stages=stages, fails=False)
 
     @rule(pays_later=st.booleans(), stages=_STAGES, fails=st.booleans())
     def order(self, *, pays_later: bool, stages: int, fails: bool) -> None:

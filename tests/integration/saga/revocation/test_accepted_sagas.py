@@ -15,7 +15,7 @@ from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.verify import reconcile, verify
 from countermand.saga.history.runs import read_closed
 from countermand.saga.model.ids import RESIDUALS
-from countermand.saga.recovery.saga_reader import detail_of, final_states, read_saga
+from countermand.saga.recovery.saga_reader import detail_of, final_states, read_recorded_saga, read_saga
 from tests.integration.saga.revocation.shop import Order, Shop
 from tests.support.own_graphs import simulated_settings
 
@@ -48,7 +48,8 @@ async def assert_shown(sagas: Countermand, saga_id: str, state: SagaState, undo:
     assert not reconcile(checked.closed, states)
 
 
-async def test_an_accepted_saga_is_committed_and_is_revoked_once_its_goods_are_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize("how", ["returned", "overruled"])
+async def test_an_accepted_saga_is_committed_and_can_be_revoked(tmp_path: Path, how: str) -> None:
     shop = Shop()
     async with Countermand(shop.place, shop.pay, settings=simulated_settings(tmp_path), name=uuid.uuid4().hex) as sagas:
         client = await sagas.client()
@@ -60,13 +61,23 @@ async def test_an_accepted_saga_is_committed_and_is_revoked_once_its_goods_are_b
         await decide(client, saga_id, accept)
         await client.get_workflow_handle(RESIDUALS + saga_id).result()
         await assert_shown(sagas, saga_id, SagaState.COMMITTED, undo="none")
+        # Otherwise reconciliation would take the order for an orphan.
+        reconciled = await read_recorded_saga(client, saga_id)
+        assert reconciled is not None
+        assert reconciled.state is SagaState.COMMITTED
 
         with pytest.raises(NotRevocable, match="can no longer be undone"):
             await sagas.arevoke(saga_id, by="ada", reason="not wanted")
         assert shop.orders["1"] == Order("shipped", paid=1)
 
-        shop.orders["1"].status = "packed"
-        preview = await asyncio.to_thread(sagas.preview_revoke, Selection(tool="place"), by="ada")
-        await asyncio.to_thread(sagas.confirm_revoke, preview.id, by="ada", reason="it was returned")
+        if how == "returned":
+            shop.orders["1"].status = "packed"
+            preview = await asyncio.to_thread(sagas.preview_revoke, Selection(tool="place"), by="ada")
+            await asyncio.to_thread(sagas.confirm_revoke, preview.id, by="ada", reason=how)
+            assert (await sagas.arevoke(saga_id, by="ada", reason="a repeat")).state == "compensated"
+        else:
+            await sagas.arevoke(saga_id, by="ada", reason=how, despite_conflicts=True)
+            await decide(client, saga_id, ResidualDecision(step_no=1, choice=ResidualAction.OVERWRITE, by="ada"))
+            await client.get_workflow_handle(RESIDUALS + saga_id).result()
         assert shop.orders["1"] == Order("cancelled", paid=0)
         await assert_shown(sagas, saga_id, SagaState.COMPENSATED, undo="done")
