@@ -217,7 +217,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
     # A restorable tool has ``tracking``. If its call has succeeded, its object is read in the same activity.
     if tool.tracking is None or output.result is None or output.failure is not None:
         return output
-    snapshot = await _read_after(tool, tool.tracking, call, step.args, output.result, pipeline=pipeline)
+    snapshot = await _read_after(tool, tool.tracking, call, step.args, pipeline=pipeline)
     return StepOutput(result=output.result, snapshot=snapshot)
 
 
@@ -302,13 +302,7 @@ def _read(
 
 
 async def _read_after(
-    tool: ToolSpec,
-    tracking: SnapshotReaders,
-    call: StepContext,
-    args: JsonObject,
-    result: JsonObject,
-    *,
-    pipeline: AttemptPipeline,
+    tool: ToolSpec, tracking: SnapshotReaders, call: StepContext, args: JsonObject, *, pipeline: AttemptPipeline
 ) -> ObjectSnapshot | None:
     """Read the object of a successful call, so that its undo can recognize a later change by another party.
 
@@ -318,7 +312,7 @@ async def _read_after(
     request = AttemptRequest(tool, ToolOperation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
         async with _attempt(pipeline, request):
-            read = partial(tracking.after, call, load(tool.args, args), load(tool.result, result))
+            read = partial(tracking.after, call, load(tool.args, args))
             snapshot = await _with_retries(read)
             return None if snapshot is None else recordable_snapshot(snapshot)
     except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - logged
@@ -543,7 +537,7 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
                 result = result_payload(tool, probed.result)
         snapshot = None
         if step.recovering and tool.tracking is not None and result is not None:
-            snapshot = await _read_after(tool, tool.tracking, call, stored.args, result, pipeline=pipeline)
+            snapshot = await _read_after(tool, tool.tracking, call, stored.args, pipeline=pipeline)
         failure = truncated(masked_refusal(well_formed(probed.failure[:SEARCHED_CHARACTERS])))
         return ProbeOutput(
             answer=probed.answer,

@@ -45,11 +45,11 @@ class SnapshotReaders:
 
     Attributes:
         before: Reads the object that the call is about to change. Raises ``ToolRefused`` if no undo could restore it.
-        after: Also takes the call's result. It returns None if it can't see the call's effect.
+        after: Reads it again after the call. Returns None if there is no snapshot from before.
         write_stale: For ``countermand check``: returns whether the provider rejects a write with an old version.
     """
 
-    after: Callable[[StepContext, BaseModel, BaseModel], Awaitable[ObjectSnapshot | None]]
+    after: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot | None]]
     before: Callable[[StepContext, BaseModel], Awaitable[ObjectSnapshot]]
     write_stale: Callable[[StepContext, BaseModel], Awaitable[bool]] | None = None
 

@@ -268,7 +268,7 @@ ALL = {
     ),
     "simulation without the check after an undo": Mutation(
         _RETURNED,
-        (Change("saga/execution/undo_verification.py", "    undone = await undo()\n", _UNCHECKED),),
+        (Change("saga/execution/undo_verification.py", "    undone = await undo()\n\n", _UNCHECKED),),
         "compensated, but still in effect",
     ),
     "simulation that trusts a probe which lags": Mutation(

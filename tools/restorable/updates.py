@@ -112,7 +112,7 @@ class _UpdateRestorer:
             raise ToolRefused(for_developer("it could not be undone", problem))
         return ObjectSnapshot(before=observed.fields, version=observed.version)
 
-    async def after(self, step: StepContext, args: BaseModel, _result: BaseModel) -> ObjectSnapshot | None:
+    async def after(self, step: StepContext, args: BaseModel) -> ObjectSnapshot | None:
         """Read the object after the call, and keep only what the call has changed.
 
         In the returned snapshot, ``before`` and ``after`` have the old and the new value of each changed field.

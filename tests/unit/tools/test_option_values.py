@@ -34,7 +34,7 @@ OPTIONS_THAT_TAKE = {
     "duration": "lands_within visible_within timeout",
     "text": "formerly locks provider summary version",
     "texts": "after formerly locks trusted_output",
-    "callback": "classify delete owns price probe read sets success undo write",
+    "callback": "classify delete owns price probe read sets success undo undoable write",
     "other function": "list_effects",
 }
 
@@ -45,7 +45,7 @@ def book(seat: str) -> str:
 
 def declare(option: str, value: object) -> None:
     decorator: Any = partial(compensable, undo=lambda _: None, probe=lambda _: None)
-    if option in {"write", "delete", "sets", "version"}:
+    if option in {"read", "write", "delete", "sets", "version"}:
         decorator = partial(restorable, read=lambda _: None, write=lambda _: None, locks="seat")
     elif option == "outbox":
         decorator = irreversible

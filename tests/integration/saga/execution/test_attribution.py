@@ -395,7 +395,7 @@ def test_a_half_landed_bulk_write_has_each_row_once(sagas: Countermand, resumes:
     assert (report.state, rows) == ("committed", ["a", "b", "c"])
 
 
-def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Countermand) -> None:
+async def test_a_resend_that_is_still_incomplete_is_undone(sagas: Countermand) -> None:
     booked: set[str] = set()
 
     @compensable(
@@ -408,7 +408,9 @@ def test_a_resend_that_is_still_incomplete_is_left_to_a_person(sagas: Counterman
             raise TimeoutError(what)
         booked.add("hotel")
 
-    assert (run(sagas, trip, uuid.uuid4().hex).state, booked) == ("needs_attention", {"hotel"})
+    report = await settled(await sagas.client(), run(sagas, trip, uuid.uuid4().hex))
+
+    assert (report.state, booked) == ("compensated", set())
 
 
 def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) -> None:
