@@ -56,7 +56,7 @@ class NoticeEffect(FrozenModel):
     description: str
 
 
-class Notice(FrozenModel):
+class CustomerNotice(FrozenModel):
     """The facts that a customer has to learn. The function in ``wrap(notice=...)`` turns them into a text.
 
     Attributes:
@@ -115,7 +115,7 @@ class Notice(FrozenModel):
         return " ".join(filter(None, sentences))
 
 
-NoticeRenderer = Callable[[Notice], str]
+NoticeRenderer = Callable[[CustomerNotice], str]
 
 _OPENINGS: dict[_Event, str] = {
     "failed": "{request} was not completed",
@@ -136,7 +136,7 @@ def _listed(effects: Sequence[NoticeEffect]) -> str:
     return "; ".join(effect.description for effect in effects)
 
 
-async def render(notice: Notice, renderer: NoticeRenderer | None) -> str:
+async def render(notice: CustomerNotice, renderer: NoticeRenderer | None) -> str:
     """Return the application's text for a notice. If it has none, or fails, return the default."""
     if renderer is None:
         return notice.in_english()
@@ -156,7 +156,7 @@ async def render(notice: Notice, renderer: NoticeRenderer | None) -> str:
 
 
 class NoticeRequest(FrozenModel):
-    """A saga's report, and what only the conversation knows. ``Notice`` describes the fields."""
+    """A saga's report, and what only the conversation knows. ``CustomerNotice`` describes the fields."""
 
     report: SagaReport
     principal: Principal
@@ -183,7 +183,7 @@ _ENDED_FROM_OUTSIDE = {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTOR
 """A cause of these kinds may not know of every undeclared tool that has run."""
 
 
-def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> Notice:
+def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: Toolset) -> CustomerNotice:
     """Collect the facts. ``steps`` supply the calls' values; without them, a call is named by its tool alone."""
     report = request.report
     lists = _effects_by_list(report, _describe_steps(steps, tools), tools)
@@ -191,7 +191,7 @@ def build_notice(request: NoticeRequest, steps: Sequence[RecordedStep], tools: T
     event: _Event = "forked" if report.state is SagaState.COMMITTED else "failed"
     undeclared, cause_kind = (report.cause.undeclared, report.cause.kind) if report.cause else ((), None)
     knows_all_effects = not undeclared and cause_kind not in _ENDED_FROM_OUTSIDE
-    return Notice(
+    return CustomerNotice(
         event="revoked" if was_revoked(report) else event,
         earlier=request.earlier or was_revoked(report),
         reason=plain_reason(report),

@@ -1,6 +1,6 @@
 from countermand.agents.langgraph.builtin_tools import KeepOpenMiddleware as KeepOpenMiddleware
 from countermand.agents.langgraph.builtin_tools import abort_transaction as abort_transaction
-from countermand.agents.notices import Notice as Notice
+from countermand.agents.notices import CustomerNotice as CustomerNotice
 from countermand.agents.notices import NoticeEffect as NoticeEffect
 from countermand.application.client import Countermand as Countermand
 from countermand.payloads.encryption import EncryptionError as EncryptionError

@@ -142,7 +142,7 @@ class TransactionOptions:
         names = "a list of names, such as ['search', 'get_*']"
         expected: dict[str, tuple[Callable[[object], bool], str]] = {
             "check": (_is_a(Callable, NoneType), "a function that takes the state and the report"),
-            "notice": (_is_a(Callable, NoneType), "a function that takes a Notice and returns a text"),
+            "notice": (_is_a(Callable, NoneType), "a function that takes a CustomerNotice and returns a text"),
             "reads": (_are_names, names),
             "may_end_early": (_are_names, names),
             "on_interrupt": (_are_interrupt_modes, "'commit' or 'hold', or one for each node: {'listen': 'commit'}"),

@@ -196,7 +196,7 @@ class Countermand:
                 and a revocation always undo it. A run that has failed and is not undone is reported as ``kept``.
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. That state
                 must have ``messages``, which then end with a notice of what was undone.
-            notice: A sync function that gets a ``Notice`` and returns the text that a customer reads, in any language.
+            notice: A sync function that gets a ``CustomerNotice`` and returns its text, in any language.
                 If it raises, returns no text or takes more than 10 seconds, the default English text is used.
             approvals: How a run asks for an approval: by an interrupt in the format of LangChain's human-in-the-loop
                 middleware (``structured``), or with a sentence that takes "yes" or "no" (``text``). Both need a

@@ -13,9 +13,9 @@ from tests.support.public_types import OPAQUE, annotations_of, exported, unexpor
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        AnswerConflict Call Countermand CountermandError CountermandPlugin EncryptionError Failed
+        AnswerConflict Call Countermand CountermandError CountermandPlugin CustomerNotice EncryptionError Failed
         FrozenModel IdempotencyError IncompatibleRelease KeepOpenMiddleware Limit Limits Money
-        Matches NothingToResume Notice NoticeEffect Overloaded PartlyDone Pending Policy Principal ProbeResult Quantity
+        Matches NothingToResume NoticeEffect Overloaded PartlyDone Pending Policy Principal ProbeResult Quantity
         SagaReport SagaRolledBack SagaState Selection Settings SettingsInvalid StepContext ToolRefused
         ToolUnavailable Toolset UndoConflict UndoResult abort_transaction callback_url compensable irreversible
         read_only restorable AccessDenied TenantScope

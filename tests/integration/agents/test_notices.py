@@ -10,7 +10,7 @@ from langchain.agents import create_agent
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, Notice, Principal, SagaRolledBack, ToolRefused, compensable, read_only
+from countermand import Countermand, CustomerNotice, Principal, SagaRolledBack, ToolRefused, compensable, read_only
 from tests.support.own_graphs import GO, THREAD, Desk, asks, says
 
 
@@ -24,7 +24,7 @@ def fails(agent: Any) -> tuple[str, SagaRolledBack]:
     return text, raised.value
 
 
-def in_german(notice: Notice) -> str:
+def in_german(notice: CustomerNotice) -> str:
     return f"{notice.principal.user}, storniert: {', '.join(str(each.args['what']) for each in notice.cancelled)}"
 
 
@@ -101,7 +101,7 @@ def test_so_it_does_for_a_served_turn_and_a_revocation(sagas: Countermand, desk:
     model = says(asks("book", what="seat"), "Done.", asks("book", what="room"), asks("book", what="car"), "Sorry.")
     written: list[tuple[str, str]] = []
 
-    def write(notice: Notice) -> str:
+    def write(notice: CustomerNotice) -> str:
         written.append((notice.event, in_german(notice)))
         return in_german(notice)
 

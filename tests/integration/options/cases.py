@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import pairwise
 
-from countermand import Limit, Limits, Notice, Policy, Principal, Settings, Toolset
+from countermand import CustomerNotice, Limit, Limits, Policy, Principal, Settings, Toolset
 from countermand.saga.model.tool_options import ListedEffect
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.records.search import SagaListItem
@@ -373,7 +373,7 @@ def _shared(owner: str) -> list[Case]:
 _NOTICES: list[str] = []
 
 
-def _write_notice(notice: Notice) -> str:
+def _write_notice(notice: CustomerNotice) -> str:
     _NOTICES.append(notice.model_dump_json())
     return "Storniert."
 
