@@ -282,7 +282,7 @@ class UnfinishedWork:
             self._waiting = {task: path for task, path in self._waiting.items() if not is_handled(task, by=started)}
 
     def stop_waiting_for(self, position: TaskPosition) -> None:
-        """Record that the saga can commit without a paused task, whose further work belongs to the next turn."""
+        """Record that the saga can commit without a paused task, whose further work is dropped or the next turn's."""
         with self._lock:
             self._waiting.pop(_without_steps(position), None)
 

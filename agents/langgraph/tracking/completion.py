@@ -29,7 +29,7 @@ from pydantic_core import to_jsonable_python
 from countermand.agents.langgraph.deduplication.call_record import CallRecord, fingerprint_of
 from countermand.agents.langgraph.deduplication.unfinished_work import AgentId, EarlyStop
 from countermand.agents.langgraph.internals import is_for_unknown_tool
-from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition
+from countermand.agents.langgraph.task_positions import PositionSegment, TaskPosition, is_below
 from countermand.agents.langgraph.tool_arguments import without_defaults
 from countermand.agents.langgraph.transaction.rollback_notices import describe_call
 from countermand.agents.langgraph.transaction.transaction import Transaction
@@ -280,7 +280,7 @@ class CompletionTracker:
                 # The answers that new input brings along are those of earlier sagas.
                 is_of_this_saga = key in self._open or (self.continues and key not in self._closed)
                 answered = self._as_answered(call, answer)
-                if is_of_this_saga and (answered is call or self._has_effect(answered, graph)):
+                if is_of_this_saga and (answered == call or self._has_effect(answered, graph)):
                     # The call log ignores this if the call reached its tool. The previous superstep wrote the result.
                     self._refuse(answered, graph, step - 1, f"{answer.text:.200}")
                 self._close(key)
@@ -289,7 +289,7 @@ class CompletionTracker:
 
     def _as_answered(self, call: ToolCall, answer: ToolMessage) -> ToolCall:
         """The call with the tool that has answered it. A reviewer can change the tool without changing the message."""
-        if answer.name and answer.name != call["name"] and self._tools.is_known(answer.name):
+        if answer.name and self._tools.is_known(answer.name):
             return {**call, "name": answer.name}
         return call
 
@@ -342,6 +342,14 @@ class CompletionTracker:
             if is_latest and requested.progress == "asked" and self._is_missing_effect(requested):
                 return True
         return False
+
+    def has_calls_in_superstep(self, graph: TrackedGraphRun) -> bool:
+        """Whether a graph's current superstep has called a declared tool, or has yet to start a model's call."""
+        records = self._call_log.calls_within(graph.parent, graph.name)
+        if any(record.position[len(graph.parent)].step == graph.step for record in records):
+            return True
+        requested = self._open.copy().values()
+        return any(each.progress == "asked" and is_below(each.graph.parent, graph.parent) for each in requested)
 
     def _is_missing_effect(self, requested: _RequestedToolCall) -> bool:
         # Code that makes the call with the model's arguments need not add an answer to the messages.

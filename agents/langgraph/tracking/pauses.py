@@ -21,8 +21,8 @@ from countermand.agents.langgraph.calls.step_call import is_for_pending
 from countermand.agents.langgraph.deduplication.call_log import CallLog
 from countermand.agents.langgraph.internals import is_breakpoint
 from countermand.agents.langgraph.options import InterruptMode, OnInterrupt
-from countermand.agents.langgraph.task_positions import TaskPosition
-from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker
+from countermand.agents.langgraph.task_positions import TaskPosition, is_within
+from countermand.agents.langgraph.tracking.completion import AgentNode, CompletionTracker, TrackedGraphRun
 from countermand.saga.model.errors import CountermandError
 
 
@@ -51,6 +51,19 @@ class PauseTracker:
             return
         for interrupt in pause.args[0]:
             self._raised_by.setdefault(interrupt.id, task)
+
+    def try_to_drop(self, graph: TrackedGraphRun) -> bool:
+        """Forget the pauses within a graph that a handoff ends. Returns False instead if a call depends on them."""
+        if self._always_holds or self._completion.has_calls_in_superstep(graph):
+            return False
+        dropped = [task for task in self.tasks.copy() if is_within(task.position, graph.parent, graph.name)]
+        for task in dropped:
+            self.tasks.remove(task)
+            self._call_log.unfinished.stop_waiting_for(task.position)
+        for interrupt_id, task in self._raised_by.copy().items():
+            if task in dropped:
+                del self._raised_by[interrupt_id]
+        return True
 
     @property
     def positions(self) -> list[TaskPosition]:

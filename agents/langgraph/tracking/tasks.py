@@ -393,6 +393,7 @@ class TaskTracker(GraphCallbackHandler):
         """The error or the interrupts of the tasks parallel to a handoff, which LangGraph would drop.
 
         Raised in the handoff's place, they let the graph be retried or resumed. The handoff's task then runs again.
+        Interrupts on which no call depends are dropped, as they are without Countermand.
         """
         tasks = [each for each in [*self._attempts.values()] if each.graph is graph and not self._caller_of(each)]
         pauses: list[GraphInterrupt] = []
@@ -404,7 +405,9 @@ class TaskTracker(GraphCallbackHandler):
                 pauses.append(error)
             elif isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
                 return error
-        return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]]) if pauses else None
+        if not pauses or self.pauses.try_to_drop(graph):
+            return None
+        return GraphInterrupt([raised for pause in pauses for raised in pause.args[0]])
 
     def _task_of(self, run_id: UUID) -> _TaskAttempt | None:
         """Return the attempt that a LangChain run is; None for a runnable within a task."""

@@ -265,7 +265,19 @@ NEEDS_ATTENTION = {
     ),
 }
 
-ENDINGS = {Outcome.COMMITTED: COMMITTED, Outcome.COMPENSATED: COMPENSATED, Outcome.NEEDS_ATTENTION: NEEDS_ATTENTION}
+EQUALS_PLAIN = {
+    "a handoff drops the question of a parallel tool": Case(
+        entrypoint(1, agent(2, Option.HANDOFF, Option.MIXED, Option.UNLISTED, turn(3, delegate(4, ask(5)))), call(6)),
+        chat=Chat(Listener.ENTRYPOINT, (Message("m"), Message("n"))),
+    ),
+}
+
+ENDINGS = {
+    Outcome.EQUALS_PLAIN: EQUALS_PLAIN,
+    Outcome.COMMITTED: COMMITTED,
+    Outcome.COMPENSATED: COMPENSATED,
+    Outcome.NEEDS_ATTENTION: NEEDS_ATTENTION,
+}
 
 
 @pytest.mark.smoke

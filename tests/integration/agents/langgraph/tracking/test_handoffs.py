@@ -13,7 +13,7 @@ from langchain_core.tools import BaseTool, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
-from langgraph.types import Command
+from langgraph.types import Command, interrupt
 
 from countermand import Countermand, SagaRolledBack, SagaState
 from order_desk.handoffs import handoff, next_agent
@@ -96,6 +96,28 @@ def test_a_handoff_may_leave_out_a_result_that_the_model_has_read(
     sagas.wrap(team(desk, front, hotel_duties)).invoke(GO, THREAD)
 
     assert sorted(desk.made) == desk.booked == booked
+
+
+@pytest.mark.parametrize("books_first", [False, True])
+def test_a_handoff_drops_a_parallel_question_unless_a_call_depends_on_it(
+    sagas: Countermand, desk: Desk, *, books_first: bool
+) -> None:
+    def ask(_state: object) -> None:
+        if books_first:
+            desk.book("flight")
+        interrupt("By the window?")
+
+    front: Any = StateGraph(MessagesState).add_node(ask).add_edge(START, "ask").add_edge(START, "leave")
+    front.add_node("leave", lambda _: Command(graph=Command.PARENT, goto="hotels"))
+    graph = sagas.wrap(team(desk, front.compile(), BOOK_BOTH), on_interrupt="hold")
+
+    result = graph.invoke(GO, THREAD)
+    assert ("__interrupt__" in result) is books_first
+    if books_first:
+        result = graph.invoke(APPROVE, THREAD)
+
+    assert result.report.state is SagaState.COMMITTED
+    assert sorted(desk.made) == desk.booked == ["flight", "hotel"]
 
 
 def test_each_run_of_a_team_makes_its_own_calls(sagas: Countermand, desk: Desk) -> None:
