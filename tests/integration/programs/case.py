@@ -1,7 +1,7 @@
 """The grammar of a case, and how one is printed."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum, auto
 from typing import Literal
 
@@ -129,6 +129,10 @@ class Part:
         yield self, above
         for part in self.body:
             yield from part.walk((*above, self))
+
+    def map(self, change: Callable[["Part"], "Part"]) -> "Part":
+        """A copy with a change to it and to all parts within it, the innermost first."""
+        return change(replace(self, body=tuple(part.map(change) for part in self.body)))
 
     def has(self, feature: Kind | Option) -> bool:
         """Whether it, or a part within it, is of a kind or has an option."""

@@ -188,12 +188,11 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
 
 
 def _without(part: Part, option: Option) -> Part:
-    return replace(part, body=tuple(_without(inner, option) for inner in part.body), options=part.options - {option})
+    return part.map(lambda each: replace(each, options=each.options - {option}))
 
 
 def _with_options(part: Part, applies: Callable[[Part], bool], *options: Option) -> Part:
-    body = tuple(_with_options(inner, applies, *options) for inner in part.body)
-    return replace(part, body=body, options=part.options.union(options) if applies(part) else part.options)
+    return part.map(lambda each: replace(each, options=each.options.union(options)) if applies(each) else each)
 
 
 def _with_handoffs(case: Case, draw: Random) -> Case:
@@ -250,12 +249,12 @@ def _with_outage(case: Case, draw: Random) -> Case:
 
     def with_probes(part: Part) -> Part:
         has_probe = part.kind is Kind.CALL and part.tool == "hold" and Option.INJECTED not in part.options
-        return replace(part, body=tuple(map(with_probes, part.body)), tool="rent" if has_probe else part.tool)
+        return replace(part, tool="rent") if has_probe else part
 
     first = draw.randint(1, case.program.size)
     troubles = draw.choices((Trouble.LOST_REQUEST, Trouble.LOST_ANSWER), (3, 1), k=draw.choice((1, 1, 2, 3)))
     outage = (Fault(trouble, PROVIDER, visit) for visit, trouble in enumerate(troubles, start=first))
-    return replace(case, program=with_probes(case.program), faults=(*case.faults, *outage))
+    return replace(case, program=case.program.map(with_probes), faults=(*case.faults, *outage))
 
 
 def _with_correction(case: Case) -> Case:
@@ -264,10 +263,10 @@ def _with_correction(case: Case) -> Case:
     def with_one_tool(part: Part) -> Part:
         is_turn = part.kind is Kind.TURN
         body = (replace(each, tool="hold") if is_turn and each.kind is Kind.CALL else each for each in part.body)
-        return replace(part, body=tuple(map(with_one_tool, body)))
+        return replace(part, body=tuple(body))
 
     faults = (*case.faults, Fault(Trouble.REFUSAL, PROVIDER))
-    return replace(case, program=with_one_tool(case.program), faults=faults)
+    return replace(case, program=case.program.map(with_one_tool), faults=faults)
 
 
 def _pick(draw: Random, weights: Mapping[T, float]) -> T:

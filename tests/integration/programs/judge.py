@@ -199,6 +199,7 @@ class _Trial:
         world = self._world
         plain = None if self._case.faults else plain_turns(self._case)
         result = Outcome.EQUALS_PLAIN if plain else Outcome.COMMITTED
+        running_before = asyncio.run(self._running_workflows())
         undone_turns = 0
         for number, message in enumerate(chat.messages):
             # What an equal order does after a turn that has left something is for hand-written tests to say.
@@ -218,7 +219,7 @@ class _Trial:
             if result not in {Outcome.NEEDS_ATTENTION, Outcome.KEPT}:
                 result = outcome
         if result is not Outcome.NEEDS_ATTENTION:
-            self._check_closed()
+            self._check_closed(running_before)
         return result
 
     def _check_told(self, undone_turns: int) -> None:
@@ -230,8 +231,11 @@ class _Trial:
                 Outcome.FALSE_REPORT, f"{undone_turns} turns are undone, and its thread has {len(notices)} notices"
             )
 
-    def _check_closed(self) -> None:
-        """The workflow of each saga that has called the provider has ended, so no timer can change an effect."""
+    def _check_closed(self, running_before: set[str]) -> None:
+        """The workflow of each saga that has called the provider has ended, so no timer can change an effect.
+
+        Without faults, so has every other workflow of the chat, such as a saga without a call, or a watch.
+        """
 
         async def wait(saga_id: str) -> None:
             workflow = (await self._sagas.client()).get_workflow_handle(saga_id)
@@ -243,8 +247,20 @@ class _Trial:
 
         for saga_id in set(self._world.sagas):
             asyncio.run(wait(saga_id))
+        if not self._case.faults:
+            asyncio.run(self._check_no_new_workflow(running_before))
         if changed := self._kept ^ self._world.receipts:
             raise _Wrong(Outcome.FALSE_REPORT, f"{sorted(changed)} have changed after the last turn")
+
+    async def _check_no_new_workflow(self, running_before: set[str]) -> None:
+        deadline = time.monotonic() + 20
+        while running := await self._running_workflows() - running_before:
+            if time.monotonic() > deadline:
+                raise _Wrong(Outcome.LEFT_OPEN, f"the user has left, and {sorted(running)} still run")
+
+    async def _running_workflows(self) -> set[str]:
+        client = await self._sagas.client()
+        return {each.id async for each in client.list_workflows("ExecutionStatus = 'Running'")}
 
     def _fork(self, checkpoints: list[str]) -> None:
         user = self._case.user

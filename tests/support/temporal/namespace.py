@@ -242,6 +242,9 @@ class WorkflowService:
         if only := re.fullmatch(r"WorkflowId = '([^'\\]*)'", query):
             return self._namespace.runs.get(only[1], [])[::-1]
         runs = [run for runs in self._namespace.runs.values() for run in runs][::-1]
+        if query == "ExecutionStatus = 'Running'":
+            # Each generated chat asks this, and thousands of closed runs would take long to index.
+            return [run for run in runs if run.is_open]
         condition = re.sub(r"(\w+) STARTS_WITH ('[^']*')", r"instr(\1, \2) = 1", query or "true")
         with closing(sqlite3.connect(":memory:")) as index:
             index.execute(f"CREATE TABLE runs ({', '.join(_COLUMNS)})")
