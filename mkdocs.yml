@@ -52,6 +52,7 @@ nav:
       - docs/guides/write-a-tool.md
       - docs/guides/mcp-tools.md
       - docs/guides/real-providers.md
+      - docs/guides/shop.md
       - docs/guides/long-transactions.md
       - docs/guides/scripts.md
   - Guides to running agents:
@@ -75,6 +76,7 @@ nav:
   - Examples:
       - examples/README.md
       - examples/order_desk/README.md
+      - examples/shop/README.md
       - examples/issue_tracker/README.md
       - examples/chat_server/README.md
       - examples/supervisor/README.md
