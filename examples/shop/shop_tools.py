@@ -78,7 +78,7 @@ def has_not_shipped(call: Call) -> bool:
 def find_charge(call: Call) -> Json:
     """The call's payment. A hold without its capture is only a part of it."""
     payment = find_payment(call.key)
-    return ProbeResult(ProbeAnswer.INCOMPLETE) if payment and payment["status"] == "authorized" else payment
+    return ProbeResult[Json](ProbeAnswer.INCOMPLETE) if payment and payment["status"] == "authorized" else payment
 
 
 def find_order(call: Call) -> Matches:

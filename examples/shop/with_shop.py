@@ -48,7 +48,7 @@ def _url_of(server: subprocess.Popen[str]) -> str:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, lambda *_: None)  # the command handles Ctrl-C
+    signal.signal(signal.SIGINT, lambda _number, _frame: None)  # the command handles Ctrl-C
     for stop in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(stop, lambda number, _: sys.exit(128 + number))
     with tempfile.TemporaryDirectory() as temporary, serve(Path(temporary)) as shop:
