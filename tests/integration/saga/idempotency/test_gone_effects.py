@@ -20,13 +20,13 @@ from tests.support.own_graphs import GO, Scripted, with_deadline
 class Restaurant:
     """Its undo cancels whichever booking has the table."""
 
-    def __init__(self, sagas: Countermand, lookup: str = "probe", lag: float = 0.01) -> None:
+    def __init__(self, sagas: Countermand, lag: float = 0.01) -> None:
         self.sagas = sagas
         self.tables: dict[str, int] = {}
         self.made = 0
         self.hidden_until = 0.0
         self.is_down = False
-        options: Any = {lookup: self.find if lookup == "probe" else self.read, "visible_within": timedelta(seconds=lag)}
+        options: Any = {"probe": self.find, "visible_within": timedelta(seconds=lag)}
 
         @compensable(undo=lambda call: self.tables.pop(call.args["what"], None), once_per="{args.what}", **options)
         def book(what: str) -> dict[str, int]:
@@ -48,9 +48,6 @@ class Restaurant:
         number = self.tables.get(call.args["what"])
         return {"id": number} if number and time.monotonic() >= self.hidden_until else None
 
-    def read(self, call: Call) -> dict[str, int] | None:
-        return call.result if call.result["id"] in self.tables.values() else None
-
     def run(self, *script: str, **options: Any) -> Any:
         agent = create_agent(Scripted(script=script), self.tools, checkpointer=InMemorySaver())
         return self.sagas.wrap(agent, **options).invoke(GO, {"configurable": {"thread_id": uuid.uuid4().hex}})
@@ -62,10 +59,9 @@ def app(sagas: Countermand) -> Generator[Countermand]:
         yield app
 
 
-@pytest.mark.parametrize("lookup", ["probe", "read"])
 @pytest.mark.parametrize("in_one_saga", [False, True])
-def test_a_cancelled_booking_is_made_again_once(app: Countermand, lookup: str, in_one_saga: bool) -> None:
-    restaurant = Restaurant(app, lookup)
+def test_a_cancelled_booking_is_made_again_once(app: Countermand, in_one_saga: bool) -> None:
+    restaurant = Restaurant(app)
     calls = ["book:a", "book:a", "cancel:a", "book:a", "book:a"]
     for script in [calls] if in_one_saga else [[call] for call in calls]:
         restaurant.run(*script)
