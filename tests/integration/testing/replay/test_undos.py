@@ -153,6 +153,6 @@ async def test_a_stubbed_tool_is_undoable_as_recorded(
     path = await recorded(sagas, graph, "A trip")
     asked.clear()
 
-    replay_bundle(graph, path, fault="3" if last == "taxi" else None, ending=ending)
+    replay_bundle(graph, path, fault="3" if last == "taxi" else "", ending=ending)
 
     assert asked == []
