@@ -42,7 +42,7 @@ class Call(Generic[ResultT]):
         self.error: Any = None
         self.value: Any = None
         self.version: Any = None
-        self._step = step
+        self._step = step and step.for_tool()
         self._principal = step.principal if step else principal
         self._result: object = None
         self._why_no_result: ToolError | None = ToolRefused(

@@ -47,7 +47,7 @@ from countermand.saga.execution.undo_verification import (
     verified_undo,
     verify_restore,
 )
-from countermand.saga.execution.undoable import check_undoable
+from countermand.saga.execution.undoable import check_undoable, check_undoable_again
 from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
@@ -435,8 +435,10 @@ async def _undo_step(
         answered = result is not None
         is_recheck = step.check is not None
 
-        if await _must_ask(step, tool, loaded):
-            await check_undoable(tool, call, args, result)
+        # An undo that is pending at its provider has passed this check.
+        if not step.is_forced and call.undo_reference is None:
+            check = check_undoable_again if is_recheck or call.attempt > 1 else check_undoable
+            await check(tool, call, args, result)
         if tool.is_restorable:
             # This undo writes the snapshot back, so it needs neither a result nor a probe.
             undone = await compensate(call, args, None)
@@ -452,15 +454,6 @@ async def _undo_step(
             tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
         )
     return output.model_copy(update={"detail": well_formed(output.detail)})
-
-
-async def _must_ask(step: UndoInput, tool: ToolSpec, loaded: _CallToUndo) -> bool:
-    """Whether an attempt at an undo asks ``undoable``, which could take the work of an earlier one for an obstacle."""
-    is_under_way = step.call.undo_reference is not None
-    if tool.undoable is None or step.is_forced or is_under_way:
-        return False
-    is_first = loaded.call.attempt == 1 and step.check is None
-    return is_first or await finds_effect(tool, loaded.call, loaded.args, only_own=True) is not False
 
 
 async def _is_revoked(call: StepContext) -> bool:

@@ -375,9 +375,8 @@ class ResidualsWorkflow:
     async def _undo_again(self, step: SagaStep, actor: str, *, overwrites: bool) -> str:
         """Run a step's undo for an operator who waits, and return a message that says how it ended."""
         if step.undo.holds_saga:
-            step.undo.release_saga(is_forced=overwrites)
+            self._withdraw_objections(step, overrules=overwrites)
             if step in waiting_undos(self._steps):
-                self._escalated.discard(step)
                 return "the rollback continues" if overwrites else "the rollback continues if the tool agrees now"
 
         # Otherwise the step was undone already, and only awaits a recheck.
@@ -393,6 +392,17 @@ class ResidualsWorkflow:
         if step.may_be_in_effect:
             return f"the undo failed again: {step.undo.error}"
         return "undone" if step.leaves_no_effect else "undone; it will be checked again"
+
+    def _withdraw_objections(self, step: SagaStep, *, overrules: bool) -> None:
+        """Let the rollback of a step's saga continue: without any ``undoable``, or by asking all of them again."""
+        for other in self._unresolved():
+            if other.call.execution != step.call.execution:
+                continue
+            if overrules:
+                other.undo.force()
+            if other.undo.holds_saga:
+                other.undo.withdraw_objection()
+                self._escalated.discard(other)
 
     def _give_up(self, step: SagaStep) -> str:
         """Leave a step's effect in place for good, and return a message that names the steps which it blocks."""
@@ -435,7 +445,9 @@ class ResidualsWorkflow:
             return False
         if any(step.undo.holds_saga for step in self._held):
             done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
-            return not self._given_up and all(step.undo.no is None and not step.was_undone for step in done)
+            is_any_in_doubt = any(step not in done for step in self._unresolved())
+            is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in done)
+            return not (is_any_in_doubt or is_any_undone or self._given_up)
         return self._ledger.pivoted and all(
             step.undo.status is CompensationStatus.NONE and step not in self._given_up for step in self._held
         )
@@ -513,7 +525,7 @@ class ResidualsWorkflow:
         if choice is ResidualAction.ACCEPT and not self._is_intact():
             raise ApplicationError(
                 "--accept needs a saga that has stopped at a step that can't be undone, with no step undone, "
-                "given up or revoked: use --retry, --done-by-hand or --give-up"
+                "in doubt, given up or revoked: use --retry, --done-by-hand or --give-up"
             )
         if choice in {ResidualAction.KEEP, ResidualAction.OVERWRITE} and step.undo.conflict is None:
             raise ApplicationError(f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up")
@@ -522,6 +534,11 @@ class ResidualsWorkflow:
         if choice is ResidualAction.OVERWRITE and not can_overwrite:
             raise ApplicationError(
                 f"{step.tool.name} can't overwrite this: use --keep, or take the change back and --retry"
+            )
+        blocker = waiting_undos(self._steps).get(step)
+        if choice is ResidualAction.RETRY and blocker and blocker.undo.holds_saga:
+            raise ApplicationError(
+                f"step {blocker.no} ({blocker.tool.name}) can no longer be undone: decide that first"
             )
         if choice is ResidualAction.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")

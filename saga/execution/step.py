@@ -164,13 +164,11 @@ class SagaStep:
 
         The key changes only if an earlier undo found nothing or was reverted, since the provider would repeat its
         response to the old key. After an undo that had its effect, another key could refund twice.
-
-        That includes the undo of a part. Say a charge was refunded before the resend, and its provider has replayed the
-        charge for that resend. So the next undo gets a new key only once the whole effect is known to exist.
         """
         suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
         if self.call.undone_parts:
-            suffix = f"{suffix}:resend" if self.forward.outcome is CallOutcome.DONE else ""
+            # The call was resent after the undo of a part, so this undo is for another effect.
+            suffix += f":resend:{self.call.undone_parts}"
         if self.undo.reverted_at:
             suffix += f":{self.undo.reverted_at.isoformat()}"
         return undo_key_of(self.call.step_key, suffix)
@@ -251,6 +249,13 @@ class SagaStep:
         """True if the step's ``undoable`` has to say yes before its saga's next undo. An undo under way asks itself."""
         is_ahead = self.undo.status is CompensationStatus.PENDING and self.undo.no is None
         return is_ahead and self.tool.undoable is not None and not (self.undo.is_allowed or self.undo.is_forced)
+
+    @property
+    def is_undo_unconfirmed(self) -> bool:
+        """True if an undo that can't be repeated has answered, and its probe has yet to confirm that."""
+        if self.tool.undo_names_effect or self.tool.is_restorable or self.may_land_late:
+            return False
+        return self.awaits_recheck or (self.undo.recheck is not None and self.may_be_in_effect)
 
     @property
     def is_being_rechecked(self) -> bool:
@@ -370,7 +375,7 @@ class SagaStep:
         self.call = self.call.model_copy(update={"baseline": baseline})
 
     def count_undone_part(self) -> None:
-        """Record that the next attempt follows the undo of a part, so that its inner calls get new keys."""
+        """Record that the next attempt follows the undo of a part, so that its tool gets new keys."""
         self.call = self.call.model_copy(update={"undone_parts": self.call.undone_parts + 1})
 
     def record_undone_part(self) -> None:

@@ -454,11 +454,14 @@ class UndoState:
 
     # Operators' decisions.
 
-    def release_saga(self, *, is_forced: bool) -> None:
-        """Make the undo due again after an objection. Unless it ``is_forced``, the tool is asked once more."""
+    def force(self) -> None:
+        """Let the undo run without asking the tool's ``undoable``."""
+        self.is_forced = True
+
+    def withdraw_objection(self) -> None:
+        """Make the undo due again after ``undoable`` has said no."""
         self.conflict = None
         self.error = ""
-        self.is_forced = is_forced
         self.schedule()
 
     def accept_conflict(self) -> None:

@@ -73,6 +73,9 @@ async def undo_step(
 
     overwrite = step.undo.conflict.fingerprint if overwrites and step.undo.conflict else None
     is_reported = in_background or actor != "executor"
+    if step.undo.holds_saga:
+        # Another undo has looked ahead while this one waited.
+        return
     step.undo.start_attempt()
 
     heal_for = ledger.options.heal_for
@@ -99,9 +102,13 @@ async def undo_step(
     _finish_attempt(ledger, step, actor)
 
     if not step.leaves_no_effect:
-        # An order may ship while the saga waits for this step.
-        for other in ledger.steps:
-            other.undo.ask_again()
+        _expire_answers(ledger)
+
+
+def _expire_answers(ledger: SagaLedger) -> None:
+    """Have all steps asked again, since an order may ship while the saga waits."""
+    for step in ledger.steps:
+        step.undo.ask_again()
 
 
 async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: bool) -> bool:
@@ -110,24 +117,32 @@ async def _look_ahead(ledger: SagaLedger, step: SagaStep, *, is_single_attempt: 
     Raises:
         ActivityError: A question got no answer. That counts as a failed attempt at this undo, and is retried with it.
     """
-    if _is_unordered(step) or step.polling is not None:
+    if step.polling is not None or step.undo.recheck is not None:
         return True
-    for other in reversed([*ledger.steps]):
-        if not other.must_be_asked or other.call.execution != step.call.execution:
-            continue
-        _share_liveness(ledger, other)
-        try:
-            await call_undoable(other, is_single_attempt=is_single_attempt)
-        except ActivityError as error:
-            if not other.must_be_asked:
-                # Its independent undo has begun meanwhile, and may be the very cause of an objection.
-                continue
-            if not isinstance(error.cause, ApplicationError) or error.cause.type != CONFLICT:
-                raise
-            _record_failure(other, error, may_retry=False)
+    of_saga = [other for other in reversed(ledger.steps) if other.call.execution == step.call.execution]
+    ahead = [step] if _is_unordered(step) else of_saga
+    for other in ahead:
+        if other.must_be_asked:
+            _share_liveness(ledger, other)
+            await _ask(other, is_single_attempt=is_single_attempt)
+        if other.undo.holds_saga:
+            _expire_answers(ledger)
             return False
-        other.undo.allow()
     return True
+
+
+async def _ask(step: SagaStep, *, is_single_attempt: bool) -> None:
+    """Record the answer of a step's ``undoable``. Raises ``ActivityError`` if there is none."""
+    try:
+        await call_undoable(step, is_single_attempt=is_single_attempt)
+    except ActivityError as error:
+        if not isinstance(error.cause, ApplicationError) or error.cause.type != CONFLICT:
+            raise
+        # Otherwise its independent undo has begun meanwhile, and may be the very cause of the objection.
+        if step.must_be_asked:
+            _record_failure(step, error, may_retry=False)
+    else:
+        step.undo.allow()
 
 
 def _share_liveness(ledger: SagaLedger, step: SagaStep) -> None:
@@ -369,7 +384,7 @@ def waiting_undos(steps: Sequence[SagaStep]) -> dict[SagaStep, SagaStep]:
     unfinished = [
         step
         for step in steps
-        if step.undo.status in {CompensationStatus.PENDING, CompensationStatus.FAILED}
+        if (step.undo.status in {CompensationStatus.PENDING, CompensationStatus.FAILED} or step.is_undo_unconfirmed)
         and not step.undo.is_conflict_accepted
     ]
     ordered = _in_strict_order(unfinished)
@@ -408,7 +423,8 @@ def _is_unordered(step: SagaStep) -> bool:
     A tool can declare that. A recheck only repeats an undo that already ran in order, and a step in doubt may wait days
     for an operator.
     """
-    return step.tool.independent_undo or step.undo.recheck is not None or step.in_doubt
+    repeats_undo = step.undo.recheck is not None and not step.is_undo_unconfirmed
+    return step.tool.independent_undo or repeats_undo or step.in_doubt
 
 
 def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:

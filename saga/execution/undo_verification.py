@@ -7,7 +7,7 @@ it yet: the delete gets a 404, and the probe finds nothing either. So each undo 
     returned    the undo has returned, and no probe can say more
     doubtful    the effect may not be visible yet, so the saga rechecks later
 
-An undo that has answered runs again only if a key or an id names the effect (``ToolSpec.may_repeat_undo``). Any other
+An undo that has answered runs again only if a key or an id names the effect (``ToolSpec.undo_names_effect``). Any other
 undo is rechecked by its probe alone, and without a probe its answer is believed.
 
 A fenced tool's undo is not doubted: its provider rejects a call after its undo, and shows a call at once.
@@ -98,7 +98,7 @@ async def verified_undo(
         ToolUnavailable: The probe still finds the effect.
         ToolRefused: Likewise, and the undo must not be repeated.
     """
-    if answered and not tool.may_repeat_undo(call):
+    if answered and not tool.undo_names_effect:
         return await _undo_once(tool, undo, call, args)
 
     # Whether the undo could miss an effect that its provider does not show yet. Without a result or a key it can't:
@@ -181,7 +181,8 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -
     is_found = await finds_effect(tool, call, args, only_own=True)
     if is_found is False:
         return UndoOutput(effective=False, evidence="verified")
-    if tool.undo_names_effect or (is_found and tool.may_repeat_undo(call)):
+    is_found_by_id = is_found and call.baseline is not None and call.baseline.is_own_an_id
+    if tool.undo_names_effect or is_found_by_id:
         return None
     if is_found is None and not await finds_effect(tool, call, args):
         return UndoOutput(effective=False)

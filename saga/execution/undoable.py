@@ -8,12 +8,13 @@ cancelled, and that a shipped one can't. ``check_undoable`` asks, in the worker,
     at the step's own undo          a no stops the rollback there
 """
 
+import asyncio
 from contextlib import suppress
 
 from pydantic import BaseModel
 
 from countermand.saga.execution.results import recorded_result
-from countermand.saga.execution.undo_verification import as_forward_call, definite_probe
+from countermand.saga.execution.undo_verification import as_forward_call, definite_probe, finds_effect
 from countermand.saga.model.conflicts import NOT_UNDOABLE
 from countermand.saga.model.errors import ToolRefused, UndoConflict
 from countermand.saga.model.pending import StillPending
@@ -33,6 +34,21 @@ async def check_undoable(tool: ToolSpec, call: StepContext, args: BaseModel, res
         raise UndoConflict(f"it is not known whether it can still be undone: {error}", NOT_UNDOABLE) from error
     if not is_undoable:
         raise UndoConflict("it can no longer be undone", NOT_UNDOABLE)
+
+
+async def check_undoable_again(tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None) -> None:
+    """Like ``check_undoable``, after an attempt at the undo whose own work the tool may take for an obstacle.
+
+    Say the order was cancelled, and the response was lost. "The order is new" is false now, but its effect is gone.
+    """
+    try:
+        await check_undoable(tool, call, args, result)
+    except Exception:
+        # The second probe rules out that the effect was only not visible yet.
+        for pause in (0, min(tool.visible_within, tool.undo_timeout / 2).total_seconds()):
+            await asyncio.sleep(pause)
+            if await finds_effect(tool, call, args, only_own=True) is not False:
+                raise
 
 
 async def _is_undoable(tool: ToolSpec, call: StepContext, args: BaseModel, result: JsonObject | None) -> bool:

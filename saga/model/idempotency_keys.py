@@ -22,7 +22,7 @@ from countermand.saga.model.ids import StepId
 
 _UUID = re.compile(
     r"(?P<step>(?P<execution>[0-9a-f]{8})-(?P<saga>[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3})-(?P<no>[0-9a-f]{3}))"
-    r"(?P<kind>[0-2])[0-9a-f]{8}"
+    r"(?P<kind>[0-3])[0-9a-f]{8}"
 )
 
 
@@ -30,6 +30,7 @@ class _KeyKind(StrEnum):
     CALL = "0"
     DERIVED_FROM_CALL = "1"
     UNDO = "2"
+    RESEND = "3"
 
 
 class ParsedKey(NamedTuple):
@@ -62,6 +63,19 @@ def undo_key_of(call_key: str, suffix: str = "") -> str:
     name = f"{call_key}:undo{suffix}"
     parts = _UUID.fullmatch(call_key)
     return _key(parts["step"], _KeyKind.UNDO, name) if parts else name
+
+
+def resend_key_of(call_key: str, undone_parts: int) -> str:
+    """Return the key that a tool gets after so many undos of a partial effect."""
+    name = f"{call_key}:resend:{undone_parts}"
+    parts = _UUID.fullmatch(call_key)
+    return _key(parts["step"], _KeyKind.RESEND, name) if parts else name
+
+
+def original_key(key: str) -> str:
+    """Return the key under which a saga knows the call that was resent with this one. Other keys stay as they are."""
+    parts = _UUID.fullmatch(key)
+    return _key(parts["step"], _KeyKind.CALL) if parts and parts["kind"] == _KeyKind.RESEND else key
 
 
 def derive_key(key: str, purpose: str) -> str:

@@ -3,10 +3,10 @@
 from datetime import datetime, timedelta
 from typing import Annotated, Literal, Self
 
-from pydantic import AwareDatetime, Field, model_validator
+from pydantic import AfterValidator, AwareDatetime, Field, model_validator
 
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.idempotency_keys import ParsedKey, parse_key
+from countermand.saga.model.idempotency_keys import ParsedKey, original_key, parse_key
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.serialization import EXACT_VALUE, canonical, violation
@@ -107,7 +107,7 @@ class StepCompletion(FrozenModel):
         saga_id: Set by ``complete``. Pass it only for a saga that runs with ``SagaOptions(visibility=False)``.
     """
 
-    key: str = Field(max_length=1200)
+    key: Annotated[str, Field(max_length=1200), AfterValidator(original_key)]
     status: Literal["done", "failed", "changed"]
     result: JsonObject | None = None
     reason: Annotated[Masked, Field(max_length=1000)] = ""

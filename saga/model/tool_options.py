@@ -1,10 +1,11 @@
 """The types of the options that a ``ToolSpec`` keeps."""
 
 from enum import StrEnum
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import AfterValidator, Field
 
+from countermand.saga.model.idempotency_keys import original_key
 from countermand.saga.model.types import FrozenModel, JsonObject
 
 Approval = Literal["never", "always", "irreversible"]
@@ -41,7 +42,7 @@ class ListedEffect(FrozenModel):
         args: The forward call's arguments, as far as the provider returns them.
     """
 
-    key: str
+    key: Annotated[str, AfterValidator(original_key)]
     kind: str
     id: str
     amount: int | None = None

@@ -188,19 +188,11 @@ class ToolSpec(Generic[ArgsT, ResultT]):
 
     @property
     def undo_names_effect(self) -> bool:
-        """Whether the undo can hit no other effect than that of its call."""
-        return self.undoes_by_key or self.undoes_by_id or self.undoes_by_reference
+        """Whether the undo can hit no other effect than that of its call, and so may run again after it has answered.
 
-    def may_repeat_undo(self, call: StepContext) -> bool:
-        """Whether an undo that has answered may run again: it, or the probe that calls for it, names the very effect.
-
-        Otherwise "remove the lamp from the cart" could hit the lamp that the customer has added since.
+        "Remove the lamp from the cart" could hit the lamp that the customer has added since.
         """
-        if self.undo_names_effect:
-            return True
-        if self.probe_by in {"values", "locks"}:
-            return call.baseline is not None and call.baseline.is_own_an_id
-        return self.probe is not None and not self.probes_by_values
+        return self.undoes_by_key or self.undoes_by_id or self.undoes_by_reference
 
     @property
     def fenced(self) -> bool:

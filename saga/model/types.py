@@ -8,7 +8,7 @@ from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
-from countermand.saga.model.idempotency_keys import parse_key
+from countermand.saga.model.idempotency_keys import parse_key, resend_key_of
 from countermand.saga.model.ids import StepId
 from countermand.saga.model.masking import masked
 from countermand.saga.model.sizes import TEXT_BYTES, truncated
@@ -153,7 +153,8 @@ class StepContext(FrozenModel):
         execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
         resends: How often the call was resent without a key, because its probe did not find it.
-        undone_parts: How often a partial effect was undone before a resend. A key for such a part is used up.
+        undone_parts: How often a partial effect was undone before a resend. Each time, the tool gets new keys.
+        resend_key: The key of that resend, in the context that a tool gets; for internal use.
         for_undo: Whether the call is resent only because its undo needs the result; for internal use.
         principal: The user and tenant on whose behalf it runs.
         started_by: Who has started the saga, if not its principal, as for a line of an operator's batch.
@@ -183,6 +184,7 @@ class StepContext(FrozenModel):
     attempt: int = Field(default=1, ge=1)
     resends: int = Field(default=0, exclude_if=lambda resends: not resends)
     undone_parts: int = Field(default=0, exclude_if=lambda parts: not parts)
+    resend_key: str = Field(default="", exclude=True, repr=False)
     for_undo: bool = Field(default=False, exclude_if=lambda for_undo: not for_undo)
     principal: OnBehalfOf = ANONYMOUS
     started_by: Principal | None = Field(default=None, exclude_if=lambda starter: starter is None)
@@ -207,7 +209,19 @@ class StepContext(FrozenModel):
     def step_key(self) -> str:
         """The idempotency key of the forward call."""
         parsed = parse_key(self.key)
-        return parsed.call_key if parsed else self.key
+        return self.resend_key or (parsed.call_key if parsed else self.key)
+
+    def for_tool(self) -> "StepContext":
+        """Return the context as a tool's functions see it; for internal use.
+
+        Say a charge was refunded, because the rest of its call was missing. Under its old key, the provider would only
+        replay that charge, and the next undo would refund it again. So the resend gets a new key, as does its undo.
+        """
+        if not self.undone_parts or self.resend_key:
+            return self
+        resend_key = resend_key_of(self.step_key, self.undone_parts)
+        is_undo = self.key != self.step_key
+        return self.model_copy(update={"key": self.key if is_undo else resend_key, "resend_key": resend_key})
 
     @property
     def step_id(self) -> str:

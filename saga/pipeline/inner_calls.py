@@ -73,11 +73,9 @@ class OuterAttempt:
     def begin(self, identity: str) -> InnerCall:
         """Record an inner call by its tool and arguments. Its own key stays the same until its effect is undone."""
         self._made[identity] += 1
-        # An undo's own key says whether it is a new request: see ``SagaStep.undo_key``.
-        undone_parts = self.call.undone_parts if self.call.key == self.call.step_key else 0
-        name = f"{self.call.key} {undone_parts} {identity} {self._made[identity]}"
+        name = f"{self.call.key} {self.call.undone_parts} {identity} {self._made[identity]}"
         key = uuid.uuid5(uuid.NAMESPACE_OID, name)
-        inner = InnerCall(self.call.model_copy(update={"key": str(key)}))
+        inner = InnerCall(self.call.model_copy(update={"key": str(key), "undone_parts": 0}))
         self._calls.append(inner)
         return inner
 

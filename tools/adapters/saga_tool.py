@@ -76,6 +76,7 @@ class InjectedStepParameters:
 
     def values(self, step: StepContext) -> dict[str, object]:
         """Return each parameter's value: the step's idempotency key, or its ``StepContext``."""
+        step = step.for_tool()
         return {**dict.fromkeys(self.keys, step.key), **dict.fromkeys(self.contexts, step)}
 
 

@@ -192,7 +192,9 @@ class SagaResolver:
             return True
         # The last run has died between its commit and the end of its turn, or the last turn has failed.
         has_other_saga = origin.saga_ref.saga != self._transaction.saga_client.id
-        return has_other_saga and self._is_resuming and bool(origin.listed) and not origin.is_named
+        # A fork leaves its checkpoint as it is. But a chat's client may name the checkpoint of each of its turns.
+        is_fork = origin.is_named and not origin.revisions
+        return has_other_saga and self._is_resuming and bool(origin.listed) and not is_fork
 
     def attach_saga_ref(self, saga_ref: CheckpointSagaRef) -> None:
         """Change the config so that LangGraph copies a saga ref into each checkpoint of the run."""

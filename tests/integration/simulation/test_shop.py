@@ -52,6 +52,12 @@ def test_a_call_without_a_fault_outwaits_the_recovery_of_an_equal_call() -> None
     assert states(scenario) == [SagaState.COMMITTED, SagaState.COMMITTED]
 
 
+def test_a_resend_after_the_undo_of_a_part_has_a_new_key() -> None:
+    scenario = Scenario(Declaration(probe="key"), (saga("half", "half"),), Behaviour(rows=2, keys_first_row=True))
+
+    assert states(scenario) == [SagaState.COMMITTED]
+
+
 def test_a_recheck_prefers_the_result_to_a_later_equal_order() -> None:
     sagas = (saga("never arrives", fails=True), saga(at=20))
 

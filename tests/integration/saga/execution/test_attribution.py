@@ -31,6 +31,7 @@ from countermand import (
 )
 from countermand.operations import settled
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.idempotency_keys import original_key
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
 from tests.support.own_graphs import GO, Scripted, asks, says
@@ -434,32 +435,28 @@ def test_a_part_whose_undo_fails_halfway_is_refunded_once(sagas: Countermand) ->
     assert (booked, len(set(refunds))) == (set(), 1)
 
 
-@pytest.mark.parametrize("lost_responses", [1, 2])
-def test_a_charge_that_is_replayed_after_its_refund_is_refunded_once(sagas: Countermand, lost_responses: int) -> None:
+@pytest.mark.parametrize("has_key", [False, True])
+def test_each_charge_of_a_part_is_refunded_once(sagas: Countermand, *, has_key: bool) -> None:
     charges: set[str] = set()
     refunds: set[str] = set()
-    rooms: list[str] = []
+    rooms: set[str] = set()
 
-    def refund_and_cancel(call: Call) -> None:
-        refunds.add(call.undo_key)
-        rooms.clear()
-
-    def find(_call: Call) -> object:
-        parts = [len(charges) > len(refunds), bool(rooms)]
+    def find(call: Call) -> object:
+        parts = [len(charges) > len(refunds), call.key in rooms]
         return all(parts) or (any(parts) and ProbeResult(ProbeAnswer.INCOMPLETE))
 
-    @compensable(undo=refund_and_cancel, probe=find, **PROMPT)
+    @compensable(undo=lambda call: refunds.add(call.undo_key), probe=find, **PROMPT)
     def trip(what: str, step: StepContext) -> None:
-        """Pay with a key, and then book a room without one."""
-        charges.add(step.key)
-        if step.attempt > 1:
-            rooms.append(what)
-        if step.attempt <= lost_responses:
+        """Pay, and then book a room."""
+        charges.add(step.key if has_key else uuid.uuid4().hex)
+        if step.attempt < 3:
             raise TimeoutError(what)
+        rooms.add(step.step_key)
 
     report = run(sagas, trip, uuid.uuid4().hex)
 
-    assert (report.state, len(charges), len(refunds), rooms) == ("compensating", 1, 1, [])
+    assert (report.state, len(charges), len(refunds)) == ("committed", 3, 2)
+    assert [original_key(key) for key in rooms] == [report.steps[0].key]
 
 
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:

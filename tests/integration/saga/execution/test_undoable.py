@@ -162,6 +162,29 @@ async def test_an_operator_decides(
         assert (own.report(report.id).state, shop.status, shop.is_paid) == ending
 
 
+async def test_an_independent_step_is_asked_until_it_answers(sagas: Countermand) -> None:
+    shop = Shop(ask=[Shop.ship_and_fail] * UNDO_ATTEMPTS)
+    order, pay = shop.tools(independent_undo=True)
+
+    with ran(sagas, pay, order, gift_wrap) as (own, report):
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, shop.status, shop.is_paid) == ("needs_attention", "shipped", True)
+
+
+async def test_a_refund_waits_for_the_probe_of_an_undo_by_values(sagas: Countermand) -> None:
+    """The undo misses the order, and its timeout is too short to wait for the probe's lag."""
+    shop = Shop()
+    order, pay = shop.tools(
+        undo=lambda _: None, probe=lambda _: shop.status == "new", timeout=10 * SOON, visible_within=3 * SOON
+    )
+
+    with ran(sagas, pay, order, gift_wrap) as (own, report):
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, shop.status, shop.is_paid) == ("needs_attention", "new", True)
+
+
 def test_a_shipped_order_is_not_revoked(sagas: Countermand) -> None:
     shop = Shop(pay=[Shop.ship])
 

@@ -82,13 +82,16 @@ class Shop:
         self._loop = asyncio.get_running_loop()
         self._undos = Counter[Caller]()
         self._by_key: dict[Caller, asyncio.Future[Receipt]] = {}
+        self._latest_keys: dict[Caller, str] = {}
+        self._spent_keys: set[str] = set()
         self._orders = 0
 
-    async def place(self, caller: Caller, item: str) -> Receipt:
+    async def place(self, caller: Caller, item: str, key: str) -> Receipt:
         """Send an order, and raise what httpx would."""
         faults = self._scenario.sagas[caller.saga].orders[caller.step - 1].faults[self.requests[caller] :]
         fault = faults[0] if faults else Fault("none", self._share(caller))
         self.requests[caller] += 1
+        self._latest_keys[caller] = key
         self._note(caller, f"orders {item}: {fault.kind}")
         if fault.kind == "cut off":
             disconnection.get().set_result(Disconnection(seconds=600))
@@ -138,7 +141,8 @@ class Shop:
         )
 
         def land(no: int) -> None:
-            if all(row.no != no for row in kept):
+            is_replayed = no == 0 and self._latest_keys[caller] in self._spent_keys
+            if not is_replayed and all(row.no != no for row in kept):
                 shown_at = self._loop.time() + fault.share * self._behaviour.lag
                 self.ledger.append(Row(receipt.id, no, item, receipt.status, caller, shown_at))
                 self._note(caller, f"lands row {no} of {receipt.id}, {receipt.status}, shown at {shown_at:.2f}")
@@ -179,6 +183,8 @@ class Shop:
             _fail(503)
         named = [row for row in self.ledger if (row.order == order if order else row.made_by == caller)]
         removed = [row for row in named if row.is_in_effect]
+        if removed and self._behaviour.keys_first_row:
+            self._spent_keys.add(self._latest_keys[caller])
         for row in removed:
             row.removed_by = caller
             row.hidden_at = max(row.shown_at, self._loop.time() + self._share(caller) * self._behaviour.lag)

@@ -55,6 +55,7 @@ class Behaviour:
         has_proxy: Whether HTTP 503 may hide an effect.
         rows: How many rows an order has, which land one by one.
         resumes: Whether a resent order adds only its missing rows.
+        keys_first_row: Whether the first row of a bulk order is written only once for a key, even if it was removed.
     """
 
     delay: int = 20
@@ -63,6 +64,7 @@ class Behaviour:
     has_proxy: bool = False
     rows: int = 1
     resumes: bool = False
+    keys_first_row: bool = False
 
 
 @dataclass(frozen=True)
@@ -143,6 +145,7 @@ def random_scenario(seed: int) -> Scenario:
         has_proxy=draw.random() < 0.5,
         rows=2 if is_bulk else 1,
         resumes=is_bulk and draw.random() < 0.3,
+        keys_first_row=is_bulk and seed % 2 == 0,
     )
     declaration = replace(_declaration(draw, shop), undo_by_id=seed % 3 != 1)
     starts = (0, *draw.choices((0, 0.3, 2, 8, 40, 200), k=draw.choice((0, 0, 0, 1, 1, 1, 2))))

@@ -34,12 +34,12 @@ def _caller(step: StepContext) -> Caller:
     return Caller(int(step.saga_id.removeprefix(SAGA)), step.step_no)
 
 
-async def place_order(item: str, idempotency_key: str) -> Receipt:  # noqa: ARG001 - the caller stands for the key
+async def place_order(item: str, idempotency_key: str) -> Receipt:
     """Order an item."""
     # A parameter of type ``StepContext`` would make each declaration take longer than its sagas.
     info = activity.info()
     caller = Caller(int(str(info.workflow_id).removeprefix(SAGA)), int(info.activity_id.removeprefix(STEP)))
-    return await shop.get().place(caller, item)
+    return await shop.get().place(caller, item, idempotency_key)
 
 
 @read_only

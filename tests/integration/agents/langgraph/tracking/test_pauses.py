@@ -216,9 +216,12 @@ def test_a_redelivered_message_answers_no_approval(sagas: Countermand, desk: Des
 
 
 @SHAPES
-@pytest.mark.parametrize("retry", [None, Command(resume="book:room")])
+@pytest.mark.parametrize(
+    ("retry", "names_checkpoint"),
+    [(None, False), (Command(resume="book:room"), False), (Command(resume="book:room"), True)],
+)
 def test_a_turn_that_is_retried_after_an_outage_books_once(
-    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any], retry: Any
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any], retry: Any, *, names_checkpoint: bool
 ) -> None:
     outages: list[Exception] = []
 
@@ -229,10 +232,14 @@ def test_a_turn_that_is_retried_after_an_outage_books_once(
     chat = sagas.wrap(shape(chain(connect, assistant(desk))), on_interrupt="commit")
     chat.invoke(first("book:taxi"), keyed("m1"))
     outages.append(ConnectionError())
+    config: Any = keyed("m2")
+    if names_checkpoint:
+        config["configurable"]["checkpoint_id"] = chat.get_state(THREAD).config["configurable"]["checkpoint_id"]
 
     with pytest.raises(ConnectionError):
-        chat.invoke(Command(resume="book:room"), keyed("m2"))
-    chat.invoke(retry, keyed("m2"))
+        chat.invoke(Command(resume="book:room"), config)
+    chat.invoke(retry, config)
+    chat.invoke(Command(resume="book:room"), config)
 
     assert desk.booked == ["room", "taxi"]
 
@@ -265,3 +272,24 @@ def test_a_redelivered_approval_is_no_message_and_approves_nothing_later(
     chat.invoke(approve, keyed("yes"))
 
     assert desk.booked == ["taxi"]
+
+
+@SHAPES
+def test_the_approval_of_a_failed_turn_approves_nothing_later(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]
+) -> None:
+    def fail_after_taxi(_state: MessagesState) -> None:
+        if "taxi" in desk.booked:
+            raise ConnectionError
+
+    policy = Policy(approvals={"book": "always"})
+    chat = sagas.wrap(shape(chain(assistant(desk), fail_after_taxi)), policy=policy, on_interrupt="commit")
+    approve: Any = Command(resume={"decisions": [{"type": "approve"}]})
+    chat.invoke(first("book:taxi"), THREAD)
+    with pytest.raises(ConnectionError):
+        chat.invoke(approve, keyed("yes"))
+
+    chat.invoke(first("book:room"), THREAD)
+    chat.invoke(approve, keyed("yes"))
+
+    assert desk.made == ["taxi"]
