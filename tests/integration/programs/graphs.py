@@ -327,11 +327,13 @@ class Builder:
 
     def _policies(self, part: Part) -> dict[str, Any]:
         cached = CachePolicy(key_func=lambda given: repr([part.id, given]))
+        # In plain LangGraph, a cached node would skip its effects even without a fault.
+        may_cache = self._tools["book"].metadata is not None or not part.has(Kind.CALL)
         # Unlike a limit on the whole time, one on the time without progress is rarely reached on a busy machine.
         timeout = TimeoutPolicy(idle_timeout=NODE_TIMEOUT)
         return {
             "retry_policy": _RETRY if Option.RETRY in part.options else None,
-            "cache_policy": cached if Option.CACHE in part.options else None,
+            "cache_policy": cached if may_cache and Option.CACHE in part.options else None,
             "timeout": timeout if Option.TIMEOUT in part.options and self._is_async else None,
         }
 

@@ -521,8 +521,7 @@ class InProcessUser:
         self._builder = ChatBuilder(
             self._case, self._world, process, DECLARED if self._sagas else UNDECLARED, self._renamed
         )
-        # In plain LangGraph, a cached node would skip its effects even without a fault.
-        process.graph = self._builder.build(checkpointer=saver, cache=InMemoryCache() if self._sagas else None)
+        process.graph = self._builder.build(checkpointer=saver, cache=InMemoryCache())
         if self._sagas:
             process.graph = _wrapped(self._sagas, process.graph, self._case)
         self._processes.append(process)
