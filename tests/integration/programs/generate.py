@@ -146,6 +146,10 @@ def _as_chat(case: Case, listener: Listener, draw: Random) -> Case:
         if program.has(Option.OWN_HANDOFF):
             # Next to another call, it reports success and hands nothing over. Countermand refuses it instead.
             program = _without(program, Option.MIXED)
+        if program.has(Option.MIXED):
+            # Plain LangGraph drops the result beside a handoff, and makes that call twice. In a team that forgets, that
+            # would pass for the intended second call.
+            program = _without(program, Option.FORGETS)
 
     # After a failed turn, LangGraph's join of parallel branches would still count those that had finished.
     needs_subgraph = bool(case.faults) and program.has(Kind.PARALLEL)
