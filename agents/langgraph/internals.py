@@ -352,17 +352,6 @@ def running_runnable() -> UUID | None:
     return getattr((var_child_runnable_config.get() or {}).get("callbacks"), "parent_run_id", None)
 
 
-def waits_in_future(error: BaseException) -> bool:
-    """Whether only LangGraph's executor has caught a ``@task``'s exception, so that its caller can't be retrying it.
-
-    No callback shows that code reads a future. But a traceback begins at the frame that has caught its exception last.
-    """
-    if error.__traceback__ is None:
-        return True
-    module: str = error.__traceback__.tb_frame.f_globals.get("__name__", "")
-    return module.startswith(("langgraph.", "concurrent.futures."))
-
-
 def skip_resume_values(used: int) -> int:
     """Skip the resume values that a call ``used`` when it first ran, and return how many were skipped.
 

@@ -42,10 +42,9 @@ from functools import partial
 from typing import NamedTuple
 
 from langchain_core.messages import BaseMessage
-from langgraph.errors import GraphInterrupt
 
 from countermand.agents.langgraph.calls.task_context import TaskContext
-from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable, waits_in_future
+from countermand.agents.langgraph.internals import ScratchpadCounters, running_runnable
 from countermand.agents.langgraph.task_positions import SERIES_LENGTH, ChildKind, ChildTaskFingerprint, ChildTaskId
 from countermand.agents.langgraph.transaction.audit_buffer import fast_digest
 from countermand.agents.langgraph.transaction.transaction import Transaction
@@ -97,7 +96,7 @@ class _ParentTaskAttempt:
         task: The parent's execution.
         number: 0 for the first attempt in this process, 1 for its retry, and so on.
         live: The children that the attempt has reached, and that have not failed.
-        paused: The children that have raised an interrupt, each with its exception.
+        paused: The children that have raised an interrupt.
         failed: The children that have failed.
         unrepeated: The failed children whose repeat would begin a new series. A new series empties it for its kind.
         may_be_skipped: In a retry, the subgraphs in series 0 whose first task has not started. If one returns without
@@ -107,7 +106,7 @@ class _ParentTaskAttempt:
     task: TaskContext
     number: int
     live: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
-    paused: dict[ChildTaskId, GraphInterrupt] = field(default_factory=dict[ChildTaskId, GraphInterrupt])
+    paused: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     failed: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     unrepeated: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
     may_be_skipped: set[ChildTaskId] = field(default_factory=set[ChildTaskId])
@@ -271,10 +270,10 @@ class ChildTaskNumbering:
             self._attempt.failed.add(child)
             self._attempt.unrepeated.add(child)
 
-    def set_paused(self, child: ChildTaskId, interrupt: GraphInterrupt) -> None:
+    def set_paused(self, child: ChildTaskId) -> None:
         """Record that a child has raised an interrupt."""
         with self._lock:
-            self._attempt.paused[child] = interrupt
+            self._attempt.paused.add(child)
             key = self._key_of(child)
             if recorded := self._call_log.requests.get(key):
                 # It has no result that another child could get, so its input may differ when the task is resumed.
@@ -327,8 +326,7 @@ class ChildTaskNumbering:
             if drawn.kind == "task" and drawn.number == self._call_log.misnumbered.get(self._task_id):
                 # Another ``@task``'s result is stored under this number.
                 self._attempt.unrepeated.add(_UNSEEN_TASK)
-            caught = {child for child, interrupt in self._attempt.paused.items() if not waits_in_future(interrupt)}
-            for paused in self._repeated_by(start, drawn.kind, caught):
+            for paused in self._repeated_by(start, drawn.kind, self._attempt.paused):
                 # The code has caught the interrupt and tries the child again, as ``with_retry()`` does by default.
                 self._abandon_paused(paused)
 
@@ -442,7 +440,7 @@ class ChildTaskNumbering:
 
     def _abandon_paused(self, child: ChildTaskId) -> None:
         """Treat a paused child as failed, and release its calls, because its parent runs it again without a pause."""
-        del self._attempt.paused[child]
+        self._attempt.paused.discard(child)
         self._fail_from_outside(child)
         self._call_log.leave_children(self._attempt.task.position, lambda other: other == child)
 

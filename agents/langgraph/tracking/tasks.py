@@ -611,7 +611,7 @@ class TaskTracker(GraphCallbackHandler):
             if is_failure(error):
                 outer.children.set_failed(child)
             if is_interrupted:
-                outer.children.set_paused(child, error)
+                outer.children.set_paused(child)
         if error is None:
             self._call_log.graph_returned(graph.parent, graph.name)
             self._handoffs.graph_returned(graph)
@@ -696,7 +696,7 @@ class TaskTracker(GraphCallbackHandler):
         """Record that a task has to run again before the saga can commit."""
         position = attempt.task.position
         if caller := self._caller_of(attempt):
-            caller.children.set_paused(cast("ChildTaskId", position[-1].child), interrupt)
+            caller.children.set_paused(cast("ChildTaskId", position[-1].child))
         if not is_breakpoint(interrupt):
             self.interrupt_ids.update(raised.id for raised in interrupt.args[0])
         # A graph with a thread of its own returns at its interrupt, and the run goes on.

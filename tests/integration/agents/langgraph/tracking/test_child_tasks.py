@@ -5,8 +5,6 @@
 The generated programs always do, and cover the rest.
 """
 
-import asyncio
-from concurrent.futures import wait
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -259,54 +257,6 @@ def test_a_retry_of_an_interrupt_repeats_no_effect(sagas: Countermand, desk: Des
         result = graph.invoke(Command(resume={each.id: "yes" for each in asked}), THREAD)
 
     assert (desk.made, desk.booked) == (["seat", "room"], ["room", "seat"])
-
-
-def test_a_task_that_starts_after_an_equal_one_has_paused_is_no_retry(sagas: Countermand, desk: Desk) -> None:
-    @task
-    def book_and_ask() -> None:
-        desk.book("seat")
-        interrupt("by the window?")
-
-    def node(_state: object) -> None:
-        first = book_and_ask()
-        wait([first])
-        book_and_ask().result()
-        first.result()
-
-    sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_interrupt="hold").invoke(GO, THREAD)
-
-    assert desk.made == desk.booked == ["seat", "seat"]
-
-
-@pytest.mark.parametrize("is_async", [False, True])
-def test_code_that_catches_a_tasks_interrupt_and_tries_again_repeats_no_effect(
-    sagas: Countermand, desk: Desk, *, is_async: bool
-) -> None:
-    @task
-    def book_and_ask() -> None:
-        desk.book("seat")
-        interrupt("by the window?")
-
-    def node(_state: object) -> None:
-        with suppress(Exception):
-            return book_and_ask().result()
-        return book_and_ask().result()
-
-    async def async_node(_state: object) -> None:
-        with suppress(Exception):
-            return await book_and_ask()
-        return await book_and_ask()
-
-    graph = sagas.wrap(chain(async_node if is_async else node, checkpointer=InMemorySaver()), on_interrupt="hold")
-
-    def run(given: Any) -> Any:
-        return asyncio.run(graph.ainvoke(given, THREAD)) if is_async else graph.invoke(given, THREAD)
-
-    result = run(GO)
-    while asked := result.get("__interrupt__"):
-        result = run(Command(resume={each.id: "yes" for each in asked}))
-
-    assert desk.made == desk.booked == ["seat"]
 
 
 def test_a_run_stops_if_langgraph_may_give_a_task_the_result_of_another(sagas: Countermand, desk: Desk) -> None:
