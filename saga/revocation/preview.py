@@ -32,6 +32,7 @@ _MOST_SHOWN = 10
 
 _NO_PREVIEW = "its tool can't look for a later change"
 _AFTER_OTHERS = "it can only be checked once later steps on the same object are undone"
+_SET_BY_OTHERS = "it can only be checked once the later steps that may have set its values are undone"
 
 
 class ExpectedOutcome(StrEnum):
@@ -62,6 +63,10 @@ _IN_WORDS = {
     ExpectedOutcome.UNAVAILABLE: "can't be undone now",
     ExpectedOutcome.GONE: "is undone already",
 }
+_FOR_CUSTOMER = _IN_WORDS | {
+    ExpectedOutcome.UNCHECKED: "will be undone",
+    ExpectedOutcome.CONFLICT: "can no longer be undone",
+}
 
 FINE = frozenset({ExpectedOutcome.UNDO, ExpectedOutcome.GONE, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED})
 """The outcomes of a saga that nobody has to look at."""
@@ -89,8 +94,8 @@ class StepPreview(FrozenModel):
 
     @property
     def may_depend_on_others(self) -> bool:
-        """Whether the undos of newer sagas may change its expected outcome."""
-        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _AFTER_OTHERS
+        """Whether its expected outcome may depend on a newer saga with which it shares no known object."""
+        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _SET_BY_OTHERS
 
     @property
     def title(self) -> str:
@@ -100,8 +105,7 @@ class StepPreview(FrozenModel):
     @property
     def for_customer(self) -> str:
         """What will happen to the step, without its arguments and the reasons that only an operator can act on."""
-        expected = ExpectedOutcome.UNDO if self.prospect is ExpectedOutcome.UNCHECKED else self.prospect
-        return f"{self.title}: {_IN_WORDS[expected]}"
+        return f"{self.title}: {_FOR_CUSTOMER[self.prospect]}"
 
     def __str__(self) -> str:
         note = f" ({self.note})" if self.note else ""
@@ -291,7 +295,7 @@ class RevocationPredictor:
 
         if changed := [change for change in to_restore if found[change.id] != change.ours]:
             if all(undone.may_have_set(change) for change in changed):
-                return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
+                return _preview(step, ExpectedOutcome.UNCHECKED, note=_SET_BY_OTHERS)
             return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
         obstacle = "" if follows_another else undo_preview.obstacle

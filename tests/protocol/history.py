@@ -117,6 +117,7 @@ class _Reader:
         self._not_taken: set[tuple[str, int]] = set()
         self._independent: set[int] = set()
         self._blind: set[int] = set()
+        self._by_values: set[int] = set()
         self._with_known_part: set[int] = set()
         self._continued: set[int] = set()
         self._with_stray_attempt: set[int] = set()
@@ -151,6 +152,7 @@ class _Reader:
         reader = cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
         called = {step.no - 1: tools.named(step.tool) for step in recorded}
         reader._independent = {no for no, tool in called.items() if tool.independent_undo}
+        reader._by_values = {no for no, tool in called.items() if not tool.undo_names_effect}
         reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
         # The result of a call that is partly done identifies its effect.
         reader._blind -= {
@@ -271,7 +273,11 @@ class _Reader:
 
     async def _close_undo(self, no: int, event: HistoryEvent, *, success: bool) -> None:
         result = event.activity_task_completed_event_attributes.result
-        if (await decode(self._converter, result, UndoOutput)).pending if success else no in self._pending_undos:
+        output = await decode(self._converter, result, UndoOutput) if success else None
+        if output and output.evidence == "doubtful" and no in self._by_values:
+            self._trace.undo_unconfirmed(no, independent=self._independent, blind=self._blind)
+            return
+        if output.pending if output else no in self._pending_undos:
             self._pending_undos.add(no)
             self._trace.undo_pending(no, independent=self._independent, blind=self._blind)
             return

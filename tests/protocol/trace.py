@@ -97,6 +97,15 @@ class Trace:
         self.undone(no, success=False, independent=independent, blind=blind)
         self._runs |= checked_again
 
+    def undo_unconfirmed(self, no: int, *, independent: Collection[int], blind: Collection[int]) -> None:
+        """An undo by values awaits its probe. A rollback hands it over, unless it watches the step for late calls."""
+        before = self._runs
+        self.undone(no, success=False, independent=independent, blind=blind)
+        handed_over = {run for run in self._runs if run.state == "compensating"}
+        self._runs = before
+        self.undone(no, success=True, independent=independent, blind=blind)
+        self._runs |= handed_over
+
     def cancelled(self) -> None:
         """The workflow was cancelled."""
         self._runs = {run._replace(cancelled=True) for run in self._runs}

@@ -249,9 +249,9 @@ def show_undo_result(console: Console, order: SagaPreview) -> None:
         return
     kept = [step.title for step in order.steps if step.prospect is ExpectedOutcome.IRREVERSIBLE]
     if order.state is SagaState.COMPENSATED:
-        outcome = "Your order is undone."
+        outcome = "Your last request is undone."
     elif kept:
-        outcome = f"Your order is undone, except for what can't be: {', '.join(kept)}."
+        outcome = f"Your last request is undone, except for what can't be: {', '.join(kept)}."
     else:
         outcome = "Your order is partly undone."
     money = _money_of(order)
