@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
@@ -404,7 +404,7 @@ async def call_undo(
     if step.undo.recheck:
         activity_id += ":check"
 
-    undo: Callable[..., Awaitable[UndoOutput]] = partial(
+    undo = partial(
         workflow.execute_activity,
         undo_activity_name(step.tool),
         _undo_input(step, attempt or 1, spent=spent, overwrite=overwrite, is_reported=is_reported),
@@ -413,7 +413,7 @@ async def call_undo(
         summary=f"undo of step {step.no}, {step.tool.name}",
         **_undo_limits(step, is_single_attempt=attempt is not None),
     )
-    return await _preferring_caller(step, undo)
+    return cast("UndoOutput", await _preferring_caller(step, undo))
 
 
 async def call_undoable(step: SagaStep, *, is_single_attempt: bool) -> None:

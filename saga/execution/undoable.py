@@ -44,8 +44,10 @@ async def check_undoable_again(tool: ToolSpec, call: StepContext, args: BaseMode
     try:
         await check_undoable(tool, call, args, result)
     except Exception:
-        # The second probe rules out that the effect was only not visible yet.
-        for pause in (0, min(tool.visible_within, tool.undo_timeout / 2).total_seconds()):
+        # The second probe rules out that the effect was only not visible yet. Without time for it, the error stands.
+        if tool.visible_within > tool.undo_timeout / 2:
+            raise
+        for pause in (0, tool.visible_within.total_seconds()):
             await asyncio.sleep(pause)
             if await finds_effect(tool, call, args, only_own=True) is not False:
                 raise

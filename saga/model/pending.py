@@ -3,7 +3,7 @@
 from datetime import datetime, timedelta
 from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, AwareDatetime, Field, model_validator
+from pydantic import AwareDatetime, Field, model_validator
 
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.idempotency_keys import ParsedKey, original_key, parse_key
@@ -43,6 +43,7 @@ class Pending(FrozenModel):
 
     def of_step(self, tool: str, call: StepContext, now: datetime, earlier: PendingStep | None) -> PendingStep:
         """Build the ``PendingStep`` for this answer, keeping ``earlier``'s deadline if key and reference match."""
+        call = call.for_tool()
         if earlier is not None and earlier.key == call.key and earlier.reference == self.reference:
             # The same request is still pending. If each poll could move its deadline, the wait would never end.
             if not self.message:
@@ -107,7 +108,7 @@ class StepCompletion(FrozenModel):
         saga_id: Set by ``complete``. Pass it only for a saga that runs with ``SagaOptions(visibility=False)``.
     """
 
-    key: Annotated[str, Field(max_length=1200), AfterValidator(original_key)]
+    key: str = Field(max_length=1200)
     status: Literal["done", "failed", "changed"]
     result: JsonObject | None = None
     reason: Annotated[Masked, Field(max_length=1000)] = ""
@@ -134,7 +135,7 @@ class StepCompletion(FrozenModel):
     @property
     def undo(self) -> bool:
         """Whether the completion is about the step's undo."""
-        return self.key != step_of(self).call_key
+        return original_key(self.key) != step_of(self).call_key
 
     @property
     def failure(self) -> str:
@@ -157,7 +158,7 @@ class ValidatedCompletion(FrozenModel):
 
 def step_of(completion: StepCompletion) -> ParsedKey:
     """The step that a completion is about. Raises ``ValueError`` if its key names none."""
-    key = parse_key(completion.key)
+    key = parse_key(original_key(completion.key))
     if key is None:
         raise ValueError(f"{completion.key!r} is not the whole key of a step: 'countermand saga show' lists it")
     return key

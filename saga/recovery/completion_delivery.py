@@ -165,6 +165,9 @@ async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus
     saga, step = await _find_step(client, completion)
     options = await inherited_options(client, saga.id, SagaOptions())
     check_signature(completion, options.approver)
+    if not completion.undo and completion.key != step.call.for_tool().key:
+        # It is about a part that was undone before the call was resent.
+        return "ignored"
     tool = served_tools().named(step.tool)
     delivery = ValidatedCompletion(completion=completion, result=_validated(tool, completion.result))
 

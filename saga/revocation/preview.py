@@ -32,7 +32,6 @@ _MOST_SHOWN = 10
 
 _NO_PREVIEW = "its tool can't look for a later change"
 _AFTER_OTHERS = "it can only be checked once later steps on the same object are undone"
-_SET_BY_OTHERS = "it can only be checked once the later steps that may have set its values are undone"
 
 
 class ExpectedOutcome(StrEnum):
@@ -94,8 +93,8 @@ class StepPreview(FrozenModel):
 
     @property
     def may_depend_on_others(self) -> bool:
-        """Whether its expected outcome may depend on a newer saga with which it shares no known object."""
-        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _SET_BY_OTHERS
+        """Whether the undos of newer sagas may change its expected outcome."""
+        return self.prospect in {ExpectedOutcome.CONFLICT, ExpectedOutcome.GONE} or self.note == _AFTER_OTHERS
 
     @property
     def title(self) -> str:
@@ -295,7 +294,7 @@ class RevocationPredictor:
 
         if changed := [change for change in to_restore if found[change.id] != change.ours]:
             if all(undone.may_have_set(change) for change in changed):
-                return _preview(step, ExpectedOutcome.UNCHECKED, note=_SET_BY_OTHERS)
+                return _preview(step, ExpectedOutcome.UNCHECKED, note=_AFTER_OTHERS)
             return _preview(step, ExpectedOutcome.CONFLICT, values=[change.shown for change in changed])
         # An obstacle may be the work of a later step, and then goes away with that step's undo.
         obstacle = "" if follows_another else undo_preview.obstacle

@@ -416,7 +416,6 @@ class ThreadUpdater:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
         report = finished.report
         undone = report if report is not None and _needs_notice(report, finished) else None
-        await self._remember_answers(caller)
         if self.turn_end:
             self.keeps_pause = await self._end_turn(self.turn_end, caller, is_rolled_back=undone is not None)
         if undone and self.keeps_pause:
@@ -426,18 +425,6 @@ class ThreadUpdater:
         # The markers miss a run that ends just after this one compares them (see ``saga_markers.py``).
         if not self.markers.was_alone or await self._has_lost_thread(report, caller):
             await self._join_branches(caller)
-
-    async def _remember_answers(self, caller: WaitingCaller) -> None:
-        """Keep the names of the saga's answers, so that no copy of one answers a later question.
-
-        A run that has stayed within one node has written no checkpoint with them.
-        """
-        answers = self.transaction.call_log.resumed_by
-        origin = await self.thread.origin(caller) if answers else None
-        if origin is None or set(answers) <= set(origin.saga_ref.resumed_by):
-            return
-        resumed_by = without_repeats(*origin.saga_ref.resumed_by, *answers)[-REMEMBERED:]
-        await self.thread.revise_saga_ref(origin, origin.with_saga_ref(resumed_by=resumed_by).saga_ref, {}, caller)
 
     async def _end_turn(self, end: TurnEnd, caller: WaitingCaller, *, is_rolled_back: bool) -> bool:
         """Let the run that resumes the pause begin another saga, and return whether it can."""
@@ -456,7 +443,10 @@ class ThreadUpdater:
             await self.thread.clear_resume_value(caller)
             return False
 
-        saga_ref = origin.saga_ref.model_copy(update={"has_ended_turn": True, "settled_calls": end.last_calls})
+        resumed_by = without_repeats(*origin.saga_ref.resumed_by, *call_log.resumed_by)[-REMEMBERED:]
+        saga_ref = origin.saga_ref.model_copy(
+            update={"has_ended_turn": True, "resumed_by": resumed_by, "settled_calls": end.last_calls}
+        )
         if has_calls_within:
             saga_ref = saga_ref.model_copy(update={"committed_within": origin.checkpoint_id})
         await self.thread.revise_saga_ref(origin, saga_ref, call_log.dump_for_next_turn(end.paused, saga_id), caller)

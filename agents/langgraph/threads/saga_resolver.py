@@ -354,6 +354,8 @@ class SagaResolver:
                 check_tools(CallLog.of(progress), transaction.graph_tools)
 
         news, saga_ref = await catch_up(transaction, origin.saga_ref)
+        if origin.is_unfinished and not saga_ref.has_ended_turn:
+            saga_ref = await self._with_answers_of_saga(saga_ref)
         for_input: list[tuple[SagaReport, str]] = []
         for report in news:
             notice, details = await texts_of(transaction, report, earlier=report.id != saga_ref.saga)
@@ -364,6 +366,15 @@ class SagaResolver:
                 caller.send(report_event(report))
         await self._notify(for_input, caller)
         return saga_ref
+
+    async def _with_answers_of_saga(self, saga_ref: CheckpointSagaRef) -> CheckpointSagaRef:
+        """Add the names of the answers that only the saga has, so that no copy of one answers a later question.
+
+        A run that has stayed within one node has written no checkpoint with them.
+        """
+        progress = await self._transaction.saga(saga_ref.saga).progress()
+        answers = CallLog.of(progress).resumed_by if progress else []
+        return saga_ref.model_copy(update={"resumed_by": without_repeats(*saga_ref.resumed_by, *answers)})
 
     async def _resume(self, origin: StartingCheckpoint, caller: WaitingCaller) -> CheckpointSagaRef:
         """Continue the thread's last run, and give the answers in the input to the calls that have asked."""

@@ -253,7 +253,7 @@ def show_undo_result(console: Console, order: SagaPreview) -> None:
     elif kept:
         outcome = f"Your last request is undone, except for what can't be: {', '.join(kept)}."
     else:
-        outcome = "Your order is partly undone."
+        outcome = "Your last request is partly undone."
     money = _money_of(order)
     console.print(one_line(f"{outcome} You get {money} back." if money else outcome), soft_wrap=True)
 

@@ -2,6 +2,7 @@
 # pyright: reportUnknownVariableType=false, reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A call without a key has one effect, and owns no other call's. A shop with equal orders is the judge."""
 
+import asyncio
 import threading
 import time
 import uuid
@@ -19,6 +20,7 @@ from countermand import (
     Call,
     Countermand,
     Matches,
+    Pending,
     Principal,
     ProbeResult,
     Quantity,
@@ -29,7 +31,7 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.operations import settled
+from countermand.operations import StepCompletion, complete, settled
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.idempotency_keys import original_key
 from countermand.testing import until
@@ -457,6 +459,40 @@ def test_each_charge_of_a_part_is_refunded_once(sagas: Countermand, *, has_key: 
 
     assert (report.state, len(charges), len(refunds)) == ("committed", 3, 2)
     assert [original_key(key) for key in rooms] == [report.steps[0].key]
+
+
+async def test_a_webhook_for_an_undone_part_does_not_end_the_resend(sagas: Countermand) -> None:
+    keys: list[str] = []
+    flights: set[str] = set()
+    pending = Pending(reference="trip", deadline=timedelta(seconds=30))
+
+    def find(call: Call) -> object:
+        return call.key in flights and (ProbeResult(ProbeAnswer.INCOMPLETE) if call.key == keys[0] else pending)
+
+    @compensable(undo=lambda call: flights.discard(call.key), probe=find, probe_by="key", **PROMPT)
+    def trip(step: StepContext) -> dict[str, str] | Pending:
+        """Book a flight, and then ask for a hotel."""
+        keys.append(step.key)
+        flights.add(step.key)
+        if step.attempt == 1:
+            raise TimeoutError
+        return pending
+
+    async def was_resent() -> bool:
+        return len(keys) == 2
+
+    async def send_webhooks(own: Countermand) -> None:
+        await until(was_resent)
+        await complete(await own.client(), StepCompletion(key=keys[0], status="failed"))
+        await complete(await own.client(), StepCompletion(key=keys[1], status="done", result={"hotel": "Ritz"}))
+
+    async with Countermand(trip, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        webhooks = asyncio.create_task(send_webhooks(own))
+        async with own.transaction():
+            await trip.ainvoke({})
+        await webhooks
+
+    assert flights == {keys[1]}
 
 
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:

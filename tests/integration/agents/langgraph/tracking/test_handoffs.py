@@ -107,7 +107,8 @@ def test_a_handoff_drops_a_parallel_question_unless_a_call_depends_on_it(
             desk.book("flight")
         interrupt("By the window?")
 
-    front: Any = StateGraph(MessagesState).add_node(ask).add_edge(START, "ask").add_edge(START, "leave")
+    front: Any = StateGraph(MessagesState)
+    front.add_node(ask).add_edge(START, "ask").add_edge(START, "leave")
     front.add_node("leave", lambda _: Command(graph=Command.PARENT, goto="hotels"))
     graph = sagas.wrap(team(desk, front.compile(), BOOK_BOTH), on_interrupt="hold")
 

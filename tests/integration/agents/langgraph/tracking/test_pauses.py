@@ -4,6 +4,7 @@
 
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -275,8 +276,9 @@ def test_a_redelivered_approval_is_no_message_and_approves_nothing_later(
 
 
 @SHAPES
-def test_the_approval_of_a_failed_turn_approves_nothing_later(
-    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any]
+@pytest.mark.parametrize("text", ["book:taxi", "book:taxi book:flight"], ids=["fails", "is abandoned"])
+def test_the_approval_of_an_unfinished_turn_approves_nothing_later(
+    sagas: Countermand, desk: Desk, shape: Callable[[Any], Any], text: str
 ) -> None:
     def fail_after_taxi(_state: MessagesState) -> None:
         if "taxi" in desk.booked:
@@ -285,8 +287,8 @@ def test_the_approval_of_a_failed_turn_approves_nothing_later(
     policy = Policy(approvals={"book": "always"})
     chat = sagas.wrap(shape(chain(assistant(desk), fail_after_taxi)), policy=policy, on_interrupt="commit")
     approve: Any = Command(resume={"decisions": [{"type": "approve"}]})
-    chat.invoke(first("book:taxi"), THREAD)
-    with pytest.raises(ConnectionError):
+    chat.invoke(first(text), THREAD)
+    with suppress(ConnectionError):
         chat.invoke(approve, keyed("yes"))
 
     chat.invoke(first("book:room"), THREAD)
