@@ -446,7 +446,7 @@ async def _undo_step(
 
         if result is None:
             undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
-        elif is_recheck and (settled := await recheck_by_probe(tool, call, args)):
+        elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
             return settled
         else:
             undo = partial(compensate, call, args, recorded_result(tool, result))

@@ -172,11 +172,11 @@ async def _undo_once(
     return _with_evidence(undone, "returned" if is_believed else "doubtful")
 
 
-async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -> UndoOutput | None:
+async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel, *, is_last: bool) -> UndoOutput | None:
     """End the recheck of a successful call without another undo. Returns None if the undo has to run again.
 
     Raises:
-        UndoConflict: The probe finds an equal effect, and nothing shows that it is this call's.
+        UndoConflict: The last recheck finds an equal effect, and nothing shows that it is this call's.
     """
     is_found = await finds_effect(tool, call, args, only_own=True)
     if is_found is False:
@@ -184,7 +184,11 @@ async def recheck_by_probe(tool: ToolSpec, call: StepContext, args: BaseModel) -
     is_found_by_id = is_found and call.baseline is not None and call.baseline.is_own_an_id
     if tool.undo_names_effect or is_found_by_id:
         return None
-    if is_found is None and not await finds_effect(tool, call, args):
+    # Another record may be this call's only if the probe has never shown what that looks like.
+    if is_found is None and not (call.baseline and call.baseline.was_seen):
+        is_found = await finds_effect(tool, call, args)
+    # Until the last recheck, the probe may lag behind the undo.
+    if not is_found or not is_last:
         return UndoOutput(effective=False)
     _check_overwrite_chosen(call)
     return None

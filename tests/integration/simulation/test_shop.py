@@ -105,7 +105,11 @@ def test_a_failing_probe_leaves_a_declared_refusal_as_it_is() -> None:
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(5766, id="a cancel arrives with the baseline"), pytest.param(6486, id="another's half order shows")],
+    [
+        pytest.param(5766, id="a cancel arrives with the baseline"),
+        pytest.param(6486, id="another's half order shows"),
+        pytest.param(2965, id="a recheck lags behind an undo by values"),
+    ],
 )
 def test_a_seed_that_has_found_a_fault(seed: int) -> None:
     simulate_shop(seed)
