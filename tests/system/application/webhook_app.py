@@ -37,6 +37,8 @@ def _cancel(call: Call[str]) -> None:
     undo=_cancel,
     probe=_find,
     probe_by="key",
+    # A call whose process is killed is watched for this long, which is five minutes by default.
+    timeout=timedelta(seconds=20),
     lands_within=timedelta(milliseconds=100),
     visible_within=timedelta(milliseconds=100),
 )
