@@ -166,12 +166,9 @@ class SagaStep:
         response to the old key. After an undo that had its effect, another key could refund twice.
         """
         suffix = self.undo.recheck.key_suffix if self.undo.recheck else ""
-        if self.call.undone_parts:
-            # The call was resent after the undo of a part, so this undo is for another effect.
-            suffix += f":resend:{self.call.undone_parts}"
         if self.undo.reverted_at:
             suffix += f":{self.undo.reverted_at.isoformat()}"
-        return undo_key_of(self.call.step_key, suffix)
+        return undo_key_of(self.call.step_key, suffix, undone_parts=self.call.undone_parts)
 
     @property
     def irreversible(self) -> bool:

@@ -58,9 +58,13 @@ def call_key_of(step: StepId) -> str:
     return _key(f"{step.execution:0>8}-{saga_digest(step.saga_id)}-{step.step_no:03x}", _KeyKind.CALL)
 
 
-def undo_key_of(call_key: str, suffix: str = "") -> str:
-    """Return the key of a call's undo. Each ``suffix`` gives another key, for an undo that has to be made again."""
-    name = f"{call_key}:undo{suffix}"
+def undo_key_of(call_key: str, suffix: str = "", *, undone_parts: int = 0) -> str:
+    """Return the key of a call's undo. Each ``suffix`` gives another key, for an undo that has to be made again.
+
+    So does each resend after the undo of a part, because its undo is for another effect.
+    """
+    resend = f":resend:{undone_parts}" if undone_parts else ""
+    name = f"{call_key}:undo{suffix}{resend}"
     parts = _UUID.fullmatch(call_key)
     return _key(parts["step"], _KeyKind.UNDO, name) if parts else name
 

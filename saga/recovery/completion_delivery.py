@@ -45,7 +45,7 @@ from countermand.saga.model.backoff import Backoff
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT, HOLD_LATE
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.idempotency_keys import ParsedKey
+from countermand.saga.model.idempotency_keys import ParsedKey, undo_key_of
 from countermand.saga.model.ids import COMPLETION, saga_id_of, workflow_ids_of
 from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCompletion, step_of
 from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
@@ -210,6 +210,12 @@ async def _find_step(client: Client, completion: StepCompletion) -> tuple[Record
         step = next((step for step in steps if step.call.step_key == key.call_key), None)
         if saga is None or step is None:
             continue
+        undos_of_parts = [undo_key_of(key.call_key, undone_parts=no) for no in range(step.call.undone_parts)]
+        if completion.key in undos_of_parts:
+            # Taken for the step's own undo, its failure would have the resend refunded twice.
+            raise InvalidCompletion(
+                f"step {step.no} of {saga.id} was resent after this undo: if that has failed, make it at the provider"
+            )
         if completion.undo and step.compensation is CompensationStatus.NONE:
             raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
         return saga, step

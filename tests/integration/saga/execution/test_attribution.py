@@ -31,9 +31,9 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.operations import StepCompletion, complete, settled
+from countermand.operations import InvalidCompletion, StepCompletion, complete, settled
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.idempotency_keys import original_key
+from countermand.saga.model.idempotency_keys import original_key, undo_key_of
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
 from tests.support.own_graphs import GO, Scripted, asks, says
@@ -484,6 +484,8 @@ async def test_a_webhook_for_an_undone_part_does_not_end_the_resend(sagas: Count
     async def send_webhooks(own: Countermand) -> None:
         await until(was_resent)
         await complete(await own.client(), StepCompletion(key=keys[0], status="failed"))
+        with pytest.raises(InvalidCompletion, match="was resent after this undo"):
+            await complete(await own.client(), StepCompletion(key=undo_key_of(keys[0]), status="failed"))
         await complete(await own.client(), StepCompletion(key=keys[1], status="done", result={"hotel": "Ritz"}))
 
     async with Countermand(trip, name=uuid.uuid4().hex, settings=sagas.settings) as own:

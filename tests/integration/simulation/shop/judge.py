@@ -109,7 +109,7 @@ class Outcome:
         if scenario.lost_workers or (declared.locks and len(scenario.sagas) > 1):
             return
         # An undo by values is not repeated, so a person decides if its recheck finds another call's equal order.
-        has_conflict = any(left.status == "conflict" for left in ending.final.residuals)
+        has_conflict = any(left.conflict for left in ending.final.residuals)
         if has_conflict and not declared.undo_by_id and len(scenario.orders) > 1:
             return
         has_faults = any(order.faults for order in saga.orders)
