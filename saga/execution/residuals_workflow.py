@@ -540,7 +540,9 @@ class ResidualsWorkflow:
             raise ApplicationError(
                 f"step {blocker.no} ({blocker.tool.name}) can no longer be undone: decide that first"
             )
-        if choice is ResidualAction.RETRY and step.tool.undo is None:
+        # Without a result, the undo of a call's second effect could hit the one that has to remain.
+        is_unidentified = step.call.is_extra_effect and step.forward.outcome is CallOutcome.UNKNOWN
+        if choice is ResidualAction.RETRY and (step.tool.undo is None or is_unidentified):
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 
     @workflow.query(name="countermand.report")

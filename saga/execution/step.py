@@ -377,7 +377,7 @@ class SagaStep:
 
     def record_undone_part(self) -> None:
         """Record that the undo so far has covered only a part of the call, and that the rest has had none."""
-        self.undo = UndoState()
+        self.undo = UndoState(reverted_at=self.undo.reverted_at)
         self.stop_polling()
 
     def resend_for_undo(self, *, on_any_worker: bool) -> None:

@@ -211,6 +211,12 @@ class StepContext(FrozenModel):
         parsed = parse_key(self.key)
         return self.resend_key or (parsed.call_key if parsed else self.key)
 
+    @property
+    def is_extra_effect(self) -> bool:
+        """Whether the step stands for a second effect of another step, whose key it has; for internal use."""
+        parsed = parse_key(self.key)
+        return parsed is not None and parsed.step_no != self.step_no
+
     def for_tool(self) -> "StepContext":
         """Return the context as a tool's functions see it; for internal use.
 

@@ -16,6 +16,7 @@ only if the call has been pending.
 import asyncio
 import json
 import uuid
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Literal
@@ -51,7 +52,7 @@ from countermand.saga.model.pending import COMPLETE, StepCompletion, ValidatedCo
 from countermand.saga.model.reports import LASTING, UNFINISHED, CauseKind, CompensationStatus, RollbackCause, SagaState
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import served_tools
-from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions
+from countermand.saga.model.types import CallOutcome, EffectKind, JsonObject, ProbeAnswer, SagaOptions, StepContext
 from countermand.saga.pipeline.attempts import LateResult
 from countermand.saga.recovery.residuals_client import hold
 from countermand.saga.recovery.saga_reader import RecordedSaga, read_recorded_saga
@@ -171,7 +172,7 @@ async def _deliver(client: Client, completion: StepCompletion) -> DeliveryStatus
     tool = served_tools().named(step.tool)
     delivery = ValidatedCompletion(completion=completion, result=_validated(tool, completion.result))
 
-    if await _offer(client, delivery):
+    if _part_undone_with(completion.key, step) is None and await _offer(client, delivery):
         return "applied"
     if completion.status == "changed":
         # A hint has no outcome with which to correct a step.
@@ -193,7 +194,7 @@ async def _correct_ended_step(client: Client, tool: ToolSpec, delivery: Validate
     if saga.running or awaits_recovery:
         raise _not_yet()
 
-    corrected = _after_undo(step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
+    corrected = _after_undo(saga, step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
     if corrected is None:
         return "ignored"
     what_happened = completion.failure or "it had its effect late"
@@ -210,13 +211,8 @@ async def _find_step(client: Client, completion: StepCompletion) -> tuple[Record
         step = next((step for step in steps if step.call.step_key == key.call_key), None)
         if saga is None or step is None:
             continue
-        undos_of_parts = [undo_key_of(key.call_key, undone_parts=no) for no in range(step.call.undone_parts)]
-        if completion.key in undos_of_parts:
-            # Taken for the step's own undo, its failure would have the resend refunded twice.
-            raise InvalidCompletion(
-                f"step {step.no} of {saga.id} was resent after this undo: if that has failed, make it at the provider"
-            )
-        if completion.undo and step.compensation is CompensationStatus.NONE:
+        is_for_own_undo = completion.undo and _part_undone_with(completion.key, step) is None
+        if is_for_own_undo and step.compensation is CompensationStatus.NONE:
             raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
         return saga, step
     raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
@@ -273,9 +269,27 @@ def _not_yet() -> ApplicationError:
     return ApplicationError("its step is busy", type=NOT_YET, category=ApplicationErrorCategory.BENIGN)
 
 
-def _after_undo(step: RecordedStep, completion: StepCompletion) -> RecordedStep | None:
-    """Return the step with its undo marked failed, if a done undo (a refund, say) is reported failed; else None."""
-    if not completion.failure or step.compensation is not CompensationStatus.DONE:
+def _part_undone_with(key: str, step: RecordedStep) -> int | None:
+    """The index of the partial effect that was undone with this key before its call was resent, if any."""
+    parts = range(step.call.undone_parts)
+    return next((part for part in parts if key == undo_key_of(step.call.step_key, undone_parts=part)), None)
+
+
+def _after_undo(saga: RecordedSaga, step: RecordedStep, completion: StepCompletion) -> RecordedStep | None:
+    """Return what is in effect again, if a done undo (a refund, say) is reported failed; else None."""
+    if not completion.failure:
+        return None
+    part = _part_undone_with(completion.key, step)
+    if part is not None:
+        # Taken for the failure of the step's own undo, this would have the resend refunded twice.
+        call = step.call.model_copy(update={"undone_parts": part, "reference": None})
+        extra = _extra_step(saga.steps, step, call, effect_no=step.call.attempt + 1 + part)
+        message = f"a part of step {step.no} remains from before its resend: {completion.failure}"
+        return extra.model_copy(update={"partly_done": True, "message": message})
+
+    # If a part was undone and never resent, the rollback has found nothing more to undo.
+    was_part_undone = step.partly_done and step.compensation is CompensationStatus.NOOP
+    if step.compensation is not CompensationStatus.DONE and not was_part_undone:
         return None
     changes = {
         "compensation": CompensationStatus.FAILED,
@@ -348,7 +362,9 @@ async def hold_late_result(late: LateResult) -> None:
         is_duplicate = _is_second_effect(late, step, tool)
         if is_duplicate and step.compensation is CompensationStatus.NONE and step.outcome is CallOutcome.DONE:
             why = f"step {step.no} ({late.tool}) may have had its effect twice: an abandoned attempt has succeeded"
-            await reopen_step(client, saga, _duplicate_of(step, late, last_step_no=steps[-1].no), why)
+            extra = _extra_step(steps, step, late.call, effect_no=late.call.attempt)
+            duplicate = extra.model_copy(update={"outcome": CallOutcome.DONE, "result": late.result})
+            await reopen_step(client, saga, duplicate, why)
         elif is_duplicate or _is_unwanted(step, tool, saga.state):
             await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
 
@@ -369,15 +385,18 @@ def _is_second_effect(late: LateResult, step: RecordedStep, tool: ToolSpec) -> b
     return is_other_result(step.result or {}, late.result)
 
 
-def _duplicate_of(step: RecordedStep, late: LateResult, *, last_step_no: int) -> RecordedStep:
-    """A further step for the second effect of a call whose first effect stays.
+def _extra_step(
+    steps: Sequence[RecordedStep], step: RecordedStep, call: StepContext, *, effect_no: int
+) -> RecordedStep:
+    """A step for an effect that a call has had besides its recorded one. ``effect_no`` tells these apart, from 1.
 
     It needs an operator. Its undo may find both effects, and its probe would find the one that has to remain.
+
+    No two such effects share a number. In a saga of three steps, those of step 2 are steps 5, 8 and so on.
     """
-    call = late.call.model_copy(update={"step_no": last_step_no + late.call.attempt})
-    return RecordedStep(
-        tool=step.tool, call=call, args=step.args, outcome=CallOutcome.DONE, result=late.result, stray_attempt=False
-    )
+    last_step_no = max(other.no for other in steps if not other.call.is_extra_effect)
+    call = call.model_copy(update={"step_no": effect_no * last_step_no + step.no})
+    return RecordedStep(tool=step.tool, call=call, args=step.args, outcome=CallOutcome.UNKNOWN, stray_attempt=False)
 
 
 async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:

@@ -19,6 +19,7 @@ from langgraph.func import entrypoint, task
 from countermand import (
     Call,
     Countermand,
+    CountermandError,
     Matches,
     Pending,
     Principal,
@@ -31,9 +32,17 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.operations import InvalidCompletion, StepCompletion, complete, settled
+from countermand.operations import (
+    ResidualAction,
+    ResidualDecision,
+    StepCompletion,
+    complete,
+    decide,
+    settled,
+)
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.idempotency_keys import original_key, undo_key_of
+from countermand.saga.model.idempotency_keys import original_key
+from countermand.saga.recovery.saga_reader import read_saga
 from countermand.testing import until
 from countermand.tools import ProbeAnswer
 from tests.support.own_graphs import GO, Scripted, asks, says
@@ -484,8 +493,6 @@ async def test_a_webhook_for_an_undone_part_does_not_end_the_resend(sagas: Count
     async def send_webhooks(own: Countermand) -> None:
         await until(was_resent)
         await complete(await own.client(), StepCompletion(key=keys[0], status="failed"))
-        with pytest.raises(InvalidCompletion, match="was resent after this undo"):
-            await complete(await own.client(), StepCompletion(key=undo_key_of(keys[0]), status="failed"))
         await complete(await own.client(), StepCompletion(key=keys[1], status="done", result={"hotel": "Ritz"}))
 
     async with Countermand(trip, name=uuid.uuid4().hex, settings=sagas.settings) as own:
@@ -495,6 +502,80 @@ async def test_a_webhook_for_an_undone_part_does_not_end_the_resend(sagas: Count
         await webhooks
 
     assert flights == {keys[1]}
+
+
+class TravelAgency:
+    """The first attempt at each trip pays and fails. ``charges`` says of each open charge if its trip is booked."""
+
+    def __init__(self) -> None:
+        self.charges: dict[str, bool] = {}
+        self.refunds: list[str] = []
+
+    def refund(self, call: Call) -> None:
+        self.refunds.append(call.undo_key)
+        del self.charges[call.key]
+
+    def find(self, call: Call) -> object:
+        return call.key in self.charges and (self.charges[call.key] or ProbeResult(ProbeAnswer.INCOMPLETE))
+
+    def book(self, step: StepContext) -> None:
+        """Pay, and then book."""
+        self.charges[step.key] = step.attempt > 1
+        if step.attempt == 1:
+            raise TimeoutError
+
+
+async def test_each_part_whose_refund_is_taken_back_after_its_resend_is_reported(sagas: Countermand) -> None:
+    agency = TravelAgency()
+    book = compensable(undo=agency.refund, probe=agency.find, probe_by="key", **PROMPT)(agency.book)
+
+    async with Countermand(book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        client = await own.client()
+        async with own.transaction() as saga:
+            await book.ainvoke({})
+            await book.ainvoke({})
+        for key in agency.refunds:
+            await complete(client, StepCompletion(key=key, status="failed"))
+
+        async def lists_both() -> bool:
+            return len((await read_saga(client, saga.id)).residuals) == 2
+
+        await until(lists_both)
+        detail = await read_saga(client, saga.id)
+        retry = ResidualDecision(step_no=detail.residuals[0].step_no, choice=ResidualAction.RETRY, by="ada")
+        with pytest.raises(CountermandError, match="--done-by-hand"):
+            await decide(client, saga.id, retry)
+
+    assert detail.state == "needs_attention"
+    assert (list(agency.charges.values()), len(agency.refunds)) == ([True, True], 2)
+
+
+async def test_the_failed_refund_of_a_part_is_made_again_with_a_new_key(sagas: Countermand) -> None:
+    agency = TravelAgency()
+    keys: list[str] = []
+
+    def refund(call: Call) -> Pending | None:
+        keys.append(call.undo_key)
+        if call.undo_key == keys[0]:
+            return Pending(reference="refund", deadline=timedelta(minutes=10))
+        return agency.refund(call)
+
+    async def is_refunding() -> bool:
+        return bool(keys)
+
+    async def send_webhook(own: Countermand) -> None:
+        await until(is_refunding)
+        await complete(await own.client(), StepCompletion(key=keys[0], status="failed"))
+
+    book = compensable(undo=refund, probe=agency.find, probe_by="key", **PROMPT)(agency.book)
+    async with Countermand(book, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        webhook = asyncio.create_task(send_webhook(own))
+        with pytest.raises(SagaRolledBack):
+            async with own.transaction():
+                await book.ainvoke({})
+        await webhook
+
+    assert (agency.charges, len(agency.refunds)) == ({}, 1)
 
 
 def test_the_rest_of_a_bulk_write_is_watched_for(sagas: Countermand) -> None:
