@@ -19,7 +19,7 @@ with workflow.unsafe.imports_passed_through():
 
     from countermand.agents.messages import Message
     from countermand.agents.middleware.turn_middleware import CONFIRMED
-    from countermand.saga.execution.activities import heartbeats
+    from countermand.saga.execution.activity_context import heartbeats
     from countermand.saga.model.default_timeouts import CALL_TIMEOUT, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
     from order_desk.agents import SAGA_RULES, desk

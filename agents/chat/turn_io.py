@@ -20,7 +20,7 @@ from countermand.agents.messages import Message, NoticeKind, WithdrawnTurns, as_
 from countermand.agents.models.finish_reasons import refusal_of, why_incomplete
 from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.executor import SagaExecutor
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.exception_formatting import as_time

@@ -25,7 +25,7 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.key_rotation import renew_old_locks
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import SHORT_DRAIN, run_workers
-from countermand.saga.execution.activities import Activity
+from countermand.saga.execution.activity_context import Activity
 from countermand.saga.model.errors import AuditError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.pipeline.pipeline import ReserveSlot

@@ -23,7 +23,7 @@ from temporalio.worker import (
 from countermand.agents.batch.client import queue_of_batches
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker_versioning import deployment_of
-from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.model.toolset import tools_of
 from countermand.settings import Queues
 from countermand.telemetry.configured import tracing_plugins

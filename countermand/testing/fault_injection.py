@@ -26,7 +26,8 @@ from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.tool_activities import ToolActivities
 from countermand.runtime.temporal_internals import METADATA_QUERY
-from countermand.saga.execution.activities import activities_of, heartbeats
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.model.activity_inputs import (
     BROKEN_CALLBACK,
     CONFLICT,

@@ -4,8 +4,8 @@
 - Forward: ``step_runner`` takes a step to its outcome, ``step_locks`` locks it, and ``forward_recovery`` retries it.
 - Backward: ``rollback`` runs each ``undo`` in reverse order, and ``residuals_workflow`` finishes those that wait.
 - ``timers`` says when a pending call is polled next, and when a failed undo is tried again.
-- ``activity_scheduling`` schedules the activities. ``activities``, ``results`` and ``undo_verification`` run in the
-  worker.
+- ``activity_scheduling`` schedules the activities. ``activities`` and ``undo_activities`` run in the worker, within
+  ``activity_context``, and use ``results``, ``undoable`` and ``undo_verification``.
 - ``audit_journal`` collects the audit entries, and ``resets`` continues a saga after a workflow reset.
 
 May import ``locks``, ``records`` and the layers below them.

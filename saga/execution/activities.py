@@ -11,60 +11,55 @@ Each function that a tool declares becomes an activity. A tool ``book`` may have
     book.price      says what the call would cost
     book.owns       asks the application whether the user owns the call's ids
 
+``undo_activities`` has those that concern the undo.
+
 A refusal must be certain: the tool raised ``ToolRefused``, or the call was never sent. After any other exception, and
 after a timeout, the call may have taken effect.
 """
 
 import asyncio
-import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from concurrent.futures import BrokenExecutor
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 from temporalio import activity
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from temporalio.exceptions import ApplicationError
 
+from countermand.saga.execution.activity_context import (
+    Activity,
+    heartbeats,
+    marked_as_expected,
+    run_attempt,
+    this_attempt,
+    tool_errors,
+    within_activity,
+)
 from countermand.saga.execution.results import (
     UnserializableResult,
     failure_of,
     log_for_saga,
     recordable_snapshot,
     recorded_args,
-    recorded_result,
     result_for_undo,
     result_payload,
 )
+from countermand.saga.execution.undo_activities import preview_activity, undo_activity, undoable_activity
 from countermand.saga.execution.undo_verification import (
     check_environment,
     finds_effect,
-    recheck_by_probe,
-    undo_without_result,
-    verified_undo,
-    verify_restore,
 )
-from countermand.saga.execution.undoable import check_undoable, check_undoable_again
-from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
+from countermand.saga.history.runs import StepPayloads, load_payloads
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.activity_inputs import (
-    BROKEN_CALLBACK,
-    CONFLICT,
     INNER_VERDICTS,
-    NOT_CALLED,
-    REFUSED,
-    UNAVAILABLE,
     CallFailure,
-    PreviewInput,
     ProbeOutput,
     ProposedCall,
     StepInput,
     StepOutput,
-    UndoInput,
-    UndoOutput,
     owns_name,
     preview_name,
     price_name,
@@ -74,31 +69,22 @@ from countermand.saga.model.activity_inputs import (
     undoable_name,
 )
 from countermand.saga.model.backoff import Backoff
-from countermand.saga.model.changed_values import UndoPreview
 from countermand.saga.model.default_timeouts import CALL_TIMEOUT, FIRST_RETRY_PAUSE, PROBE_ATTEMPTS
 from countermand.saga.model.errors import (
-    DECLARE_RESTORE,
-    AuditLogRewound,
-    BrokenCallback,
-    NotCalled,
     NotStarted,
     PartlyDone,
     PresumedRefusal,
     ReturnedRefusal,
     ToolRefused,
     ToolUnavailable,
-    UndoConflict,
 )
 from countermand.saga.model.exception_formatting import as_one_line
-from countermand.saga.model.ids import REVOKE
-from countermand.saga.model.masking import masked_for_log, masked_refusal
+from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.policy import Money
-from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serialization import (
     load,
     well_formed,
-    well_formed_texts,
 )
 from countermand.saga.model.sizes import SEARCHED_CHARACTERS, truncated
 from countermand.saga.model.tool_spec import SnapshotReaders, ToolSpec
@@ -112,35 +98,16 @@ from countermand.saga.model.types import (
     ProbeAnswer,
     ProbeResult,
     StepContext,
-    UndoResult,
 )
-from countermand.saga.pipeline.http_and_network_errors import classify, retry_after_of
+from countermand.saga.pipeline.http_and_network_errors import classify
 from countermand.saga.pipeline.inner_calls import OuterCall
 from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
-from countermand.saga.records.claimants import is_superseded
-
-HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
-_LONGEST_HEARTBEAT_INTERVAL = timedelta(seconds=3)
-
-_EXPECTED = ApplicationErrorCategory.BENIGN
-"""A provider's refusal is not an error of the worker, so the worker does not log it as one."""
-
-_ERROR_BYTES = 4_000
-"""The most of a tool's error text that is sent; enforced here because the worker may use another failure converter."""
 
 _READ_AFTER_WITHIN = timedelta(seconds=10)
 """How long a call's response waits for the read of its object."""
 
-_RECORD_WITHIN = 2
-"""Seconds that an undo waits for its saga's record."""
-
 _RATE_TOLERANCE = timedelta(milliseconds=20)
 """A call whose rate slot is this near is made at once: a timer and another activity would take longer."""
-
-# The SDK's type for what a worker accepts as an activity.
-Activity = Callable[..., Any]
-
-_Compensation = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResult]]
 
 
 def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = None) -> dict[str, Activity]:
@@ -155,10 +122,10 @@ def activities_of(tools: Iterable[ToolSpec], pipeline: AttemptPipeline | None = 
     for tool in tools:
         made[tool.name] = _forward(tool, pipeline)
         if tool.undo:
-            made[undo_activity_name(tool)] = _undo(tool, tool.undo, pipeline)
-            made[preview_name(tool.name)] = _preview(tool, pipeline)
+            made[undo_activity_name(tool)] = undo_activity(tool, tool.undo, pipeline)
+            made[preview_name(tool.name)] = preview_activity(tool, pipeline)
         if tool.undoable:
-            made[undoable_name(tool)] = _undoable(tool, pipeline)
+            made[undoable_name(tool)] = undoable_activity(tool, pipeline)
         # A read may be pending too, and is then polled by ``_read_again``.
         if tool.probe or tool.effect is EffectKind.READ:
             made[probe_name(tool)] = _probe(tool, pipeline)
@@ -176,13 +143,13 @@ def _forward(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
-        outer = OuterCall(_this_attempt(step.call, step.snapshot), tool, step.inner_rules)
+        outer = OuterCall(this_attempt(step.call, step.snapshot), tool, step.inner_rules)
         try:
             output = await _make_call(step, outer, pipeline)
         except ApplicationError as error:
             if not outer.verdicts:
                 raise
-            raise _marked_as_expected(error, {INNER_VERDICTS: [each.model_dump() for each in outer.verdicts]}) from None
+            raise marked_as_expected(error, {INNER_VERDICTS: [each.model_dump() for each in outer.verdicts]}) from None
         return output.model_copy(update={"inner_verdicts": tuple(outer.verdicts)})
 
     return forward
@@ -201,7 +168,7 @@ async def _make_call(step: StepInput, outer: OuterCall, pipeline: AttemptPipelin
             failure = CallFailure(message=message, outcome=CallOutcome.REFUSED, rate_slot_in=delay)
             return StepOutput(result=None, failure=failure)
 
-    async with _tool_errors(), heartbeats():
+    async with tool_errors(), heartbeats():
         if call.for_undo:
             # Another account would take the key for a new one.
             await check_environment(call)
@@ -262,7 +229,7 @@ async def _attempt_call(outer: OuterCall, args: BaseModel, pipeline: AttemptPipe
         request = replace(request, start_allowance=activity.info().heartbeat_timeout or timedelta())
 
     try:
-        async with pipeline.attempt(_within_activity(request)):
+        async with pipeline.attempt(within_activity(request)):
             if may_land_late:
                 result = await pipeline.attempts.follow(tool, call, _call_tool(outer, args))
             else:
@@ -294,8 +261,8 @@ def _read(
 
     @activity.defn(name=read_name(tool))
     async def read(step: StepInput) -> ObjectSnapshot:
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.READ, CALL_TIMEOUT, step.call)):
-            snapshot = await before(_this_attempt(step.call), load(tool.args, step.args))
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.READ, CALL_TIMEOUT, step.call)):
+            snapshot = await before(this_attempt(step.call), load(tool.args, step.args))
             return recordable_snapshot(snapshot)
 
     return read
@@ -311,7 +278,7 @@ async def _read_after(
     # The read shares its call's rate slot, because the response is not durable until the activity ends.
     request = AttemptRequest(tool, ToolOperation.READ, _READ_AFTER_WITHIN, call, has_rate_slot=True)
     try:
-        async with _attempt(pipeline, request):
+        async with run_attempt(pipeline, request):
             read = partial(tracking.after, call, load(tool.args, args))
             snapshot = await _with_retries(read)
             return None if snapshot is None else recordable_snapshot(snapshot)
@@ -332,165 +299,6 @@ async def _with_retries(read: Callable[[], Awaitable[ObjectSnapshot | None]]) ->
     return await read()
 
 
-def _undo(tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline) -> Activity:
-    """The activity that undoes a tool's call."""
-
-    @activity.defn(name=undo_activity_name(tool))
-    async def undo(step: UndoInput) -> UndoOutput:
-        async with _logged_undo(step), _tool_errors():
-            # The last recheck ends the watch, so it waits while this worker knows of an attempt that may land.
-            if step.is_last_recheck and pipeline.attempts.may_still_land(step.call):
-                raise ToolUnavailable("an attempt at the call may still take effect")
-            try:
-                return await _undo_step(step, tool, compensate, pipeline)
-            except StillPending as accepted:
-                return UndoOutput(effective=False, pending=accepted.pending)
-
-    return undo
-
-
-@asynccontextmanager
-async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
-    """Log a failed attempt at an undo in one line. It may be retried for hours, so only the first has a traceback."""
-    try:
-        yield
-    except Exception as error:
-        if isinstance(error, ApplicationError):
-            why = error.message
-            is_expected = error.category is _EXPECTED
-        else:
-            why = f"{type(error).__name__}: {error}"
-            is_expected = False
-        attempt = _this_attempt(step.call).attempt
-        call = f"{step.tool} (saga {step.call.saga_id}, step {step.call.step_no})"
-        if isinstance(error, ApplicationError) and error.type == REFUSED:
-            # The refusal may be ours, as for a call in doubt. The tool's undo has then not been called.
-            outcome = f"{call} was not undone"
-        else:
-            outcome = f"the undo of {call} failed at attempt {attempt}"
-        logging.getLogger("countermand").warning(
-            "%s: %s", outcome, masked_for_log(as_one_line(why)), exc_info=attempt == 1 and not is_expected
-        )
-        raise _marked_as_expected(error) from None
-
-
-def _marked_as_expected(error: Exception, *further_details: object) -> ApplicationError:
-    """The same failure, marked so that the worker does not log it a second time, with its traceback."""
-    if not isinstance(error, ApplicationError):
-        return ApplicationError(str(error), type=type(error).__name__, category=_EXPECTED)
-    return ApplicationError(
-        error.message,
-        *error.details,
-        *further_details,
-        type=error.type,
-        non_retryable=error.non_retryable,
-        next_retry_delay=error.next_retry_delay,
-        category=_EXPECTED,
-    )
-
-
-@dataclass(frozen=True)
-class _CallToUndo:
-    """What the functions of a tool get for an undo. ``result`` is None if the call got no response."""
-
-    call: StepContext
-    args: BaseModel
-    result: JsonObject | None
-
-
-async def _load_call(step: UndoInput, tool: ToolSpec) -> _CallToUndo | None:
-    """Load the call that an undo is for. Returns None if a later call has found its effect gone."""
-    await check_environment(step.call)
-    if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
-        return None
-    stored = StepPayloads(step.args, step.result, step.snapshot)
-    if step.left_out is not None:
-        # They were too large for the activity's input, so they are read from the saga's history.
-        stored = await load_payloads(activity.client(), step.call, step.tool, step.left_out)
-    return _CallToUndo(_this_attempt(step.call, stored.snapshot), recorded_args(tool, stored.args), stored.result)
-
-
-def _undoable(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
-    """The activity that looks ahead to a call's undo. It fails with a conflict if the tool objects."""
-
-    @activity.defn(name=undoable_name(tool))
-    async def undoable(step: UndoInput) -> None:
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, tool.undo_timeout, step.call)):
-            if loaded := await _load_call(step, tool):
-                await check_undoable(tool, loaded.call, loaded.args, loaded.result)
-
-    return undoable
-
-
-async def _undo_step(
-    step: UndoInput, tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline
-) -> UndoOutput:
-    """Run a step's undo, and say what evidence there is that its effect is gone."""
-    async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
-        await _check_not_restored(step.call)
-        loaded = await _load_call(step, tool)
-        if loaded is None:
-            return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
-        call, args, result = loaded.call, loaded.args, loaded.result
-        answered = result is not None
-        is_recheck = step.check is not None
-
-        # An undo that is pending at its provider has passed this check.
-        if not step.is_forced and call.undo_reference is None:
-            check = check_undoable_again if is_recheck or call.attempt > 1 else check_undoable
-            await check(tool, call, args, result)
-        if tool.is_restorable:
-            # This undo writes the snapshot back, so it needs neither a result nor a probe.
-            undone = await compensate(call, args, None)
-            return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
-
-        if result is None:
-            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
-        elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
-            return settled
-        else:
-            undo = partial(compensate, call, args, recorded_result(tool, result))
-        output = await verified_undo(
-            tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
-        )
-    return output.model_copy(update={"detail": well_formed(output.detail)})
-
-
-async def _is_revoked(call: StepContext) -> bool:
-    """Whether the running undo belongs to a revocation, or to its residuals."""
-    is_rollback = activity.info().workflow_id == call.saga_id
-    return not is_rollback and await describe_workflow(activity.client(), f"{REVOKE}{call.saga_id}") is not None
-
-
-async def _check_not_restored(call: StepContext) -> None:
-    """Refuse the undo of a saga that runs again from a backup: it may have committed since that backup was made.
-
-    Say Temporal is restored to a moment at which the saga was open. Its client is long gone, so the saga rolls back,
-    and would undo effects that it has committed. Its record in the database shows that.
-    """
-    info = activity.info()
-    if info.workflow_id != call.saga_id:
-        # A revocation, a recovery or a workflow for residuals is meant to undo a saga that has closed.
-        return
-
-    client = activity.client()
-    reading = read_closed_since(client, call.saga_id, call.execution, info.workflow_run_id or "")
-    try:
-        closed = await asyncio.wait_for(reading, _RECORD_WITHIN)
-    except AuditLogRewound as behind:
-        # The database was restored too. It may have lost the record of any saga that began before its gap ended.
-        saga = await client.get_workflow_handle(call.saga_id).describe()
-        if saga.start_time < behind.lost_until:
-            raise ToolRefused(str(behind)) from behind
-        return
-    except Exception:  # noqa: BLE001 - a rollback must not depend on the database
-        return
-    # A saga writes its record when it closes, so one that is still undoing has none, unless it has closed once before.
-    # If it was rolled back completely then, the same undos are harmless.
-    if closed is not None and closed.state is not SagaState.COMPENSATED:
-        raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
-
-
 def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
     """The activity that asks whether a call took effect, and polls a call that is pending."""
 
@@ -499,13 +307,13 @@ def _probe(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
         # Read these first: an attempt that ends while the probe runs may land just after the probe's read.
         may_still_land = pipeline.attempts.may_still_land(step.call)
         attempt_runs = pipeline.attempts.is_running(step.call)
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, step.call)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT, step.call)):
             await check_environment(step.call)
             stored = StepPayloads(step.args, None, step.snapshot)
             if step.left_out is not None:
                 stored = await load_payloads(activity.client(), step.call, tool.name, step.left_out)
             ask = tool.probe or partial(_read_again, tool)
-            call = _this_attempt(step.call, stored.snapshot)
+            call = this_attempt(step.call, stored.snapshot)
             try:
                 probed = await ask(call, recorded_args(tool, stored.args))
             except StillPending as accepted:
@@ -560,52 +368,16 @@ async def _read_again(tool: ToolSpec, call: StepContext, args: BaseModel) -> Pro
         return ProbeResult(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
 
 
-def _preview(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
-    """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
-
-    @activity.defn(name=preview_name(tool.name))
-    async def preview(given: PreviewInput) -> UndoPreview:
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, CALL_TIMEOUT)):
-            step = await _committed_step(given)
-            if not step.in_effect or await is_superseded(activity.client(), step.call):
-                return UndoPreview(is_gone=True)
-
-            await check_environment(step.call)
-            call = step.call.model_copy(update={"snapshot": step.snapshot})
-            args = recorded_args(tool, step.args)
-            try:
-                await check_undoable(tool, call, args, step.result)
-            except UndoConflict as objection:
-                return UndoPreview(objection=str(objection))
-            if tool.preview is not None:
-                return await tool.preview(call, args)
-
-            is_found = await finds_effect(tool, call, args)
-            return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
-
-    return preview
-
-
 async def is_effect_gone(tool: ToolSpec, step: RecordedStep, pipeline: AttemptPipeline) -> bool:
     """Whether a tool's probe misses a finished call's effect. Raises if the probe fails."""
     snapshot = step.snapshot
     changed_nothing = snapshot is not None and snapshot.has_after and snapshot.before == snapshot.after
     if step.result is None or tool.probe is None or changed_nothing:
         return False
-    async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT)):
+    async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PROBE, CALL_TIMEOUT)):
         await check_environment(step.call)
         call = step.call.model_copy(update={"snapshot": snapshot})
         return await finds_effect(tool, call, recorded_args(tool, step.args), only_own=True) is False
-
-
-async def _committed_step(given: PreviewInput) -> RecordedStep:
-    """Read a step from its saga's record. Raises ``ToolRefused`` unless that still has its arguments and result."""
-    record = await read_closed(activity.client(), given.saga_id, given.execution)
-    steps = record.steps if record else ()
-    step = next((step for step in steps if step.no == given.step_no), None)
-    if step is None or step.left_out is not None:
-        raise ToolRefused("its record has expired, or was erased")
-    return step
 
 
 def _price(
@@ -615,7 +387,7 @@ def _price(
 
     @activity.defn(name=price_name(tool))
     async def price(step: ProposedCall) -> Money:
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PRICE, CALL_TIMEOUT)):
             return await price_of(load(tool.args, step.args), step.principal)
 
     return price
@@ -628,104 +400,7 @@ def _owns(
 
     @activity.defn(name=owns_name(tool))
     async def owns(call: ProposedCall) -> bool:
-        async with _attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.OWNS, CALL_TIMEOUT)):
             return await is_owner(load(tool.args, call.args), call.principal)
 
     return owns
-
-
-def _this_attempt(call: StepContext, snapshot: ObjectSnapshot | None = None) -> StepContext:
-    """Return the call with its snapshot, and with the number of the running attempt.
-
-    Temporal counts each activity's attempts from 1, but a call or an undo may have several activities. ``call.attempt``
-    is the number of this activity's first attempt.
-    """
-    attempt = call.attempt + activity.info().attempt - 1
-    return call.model_copy(update={"attempt": attempt, "snapshot": snapshot})
-
-
-@asynccontextmanager
-async def _attempt(pipeline: AttemptPipeline, request: AttemptRequest) -> AsyncGenerator[None]:
-    """Run the body through the pipeline, with heartbeats, and with its errors as Temporal failures."""
-    async with _tool_errors(), heartbeats(), pipeline.attempt(_within_activity(request)):
-        yield
-
-
-def _within_activity(request: AttemptRequest) -> AttemptRequest:
-    """Shorten an attempt to the time of its activity, which the saga may have taken from an earlier release."""
-    available = activity.info().start_to_close_timeout
-    if not available or request.timeout is None:
-        return request
-    timeout = min(request.timeout, available)
-    return replace(request, timeout=timeout, start_allowance=min(request.start_allowance, available - timeout))
-
-
-@asynccontextmanager
-async def _tool_errors() -> AsyncGenerator[None]:
-    """Turn a tool's errors into Temporal failures; other exceptions pass, and mean an unknown outcome."""
-    try:
-        yield
-    except UndoConflict as error:
-        conflict = well_formed_texts(error.conflict.model_dump(mode="json"))
-        message = truncated(well_formed(str(error)), _ERROR_BYTES)
-        raise ApplicationError(message, conflict, type=CONFLICT, non_retryable=True, category=_EXPECTED) from None
-    except ToolRefused as error:
-        message = truncated(well_formed(str(error)), _ERROR_BYTES)
-        details = [NOT_CALLED] if isinstance(error, NotCalled) else []
-        if isinstance(error, BrokenCallback):
-            details.append(BROKEN_CALLBACK)
-        raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
-    except ToolUnavailable as error:
-        _log_if_shortened(error)
-        raise ApplicationError(
-            as_one_line(error), error.kind, type=UNAVAILABLE, next_retry_delay=error.retry_after, category=_EXPECTED
-        ) from None
-    except ValidationError as error:
-        # A retry can't fix it, and the call may have had its effect.
-        raise ApplicationError(as_one_line(error), type="ValidationError", non_retryable=True) from error
-    except BrokenExecutor as error:
-        # The SDK would take the tool's pool for its own, and stop the whole worker.
-        raise ApplicationError(as_one_line(error), type=type(error).__name__) from error
-    except Exception as error:
-        # A forward call's error arrives classified. One from a probe, a read or a price does not.
-        kind = classify(error)
-        if isinstance(error, ApplicationError) or not kind.is_transient:
-            raise
-        raise ApplicationError(
-            as_one_line(error),
-            kind,
-            type=type(error).__name__,
-            next_retry_delay=retry_after_of(error),
-            category=_EXPECTED,
-        ) from None
-
-
-def _log_if_shortened(error: ToolUnavailable) -> None:
-    """The history gets only one line of a provider's error, so the worker's log keeps the rest."""
-    if as_one_line(error) != str(error):
-        log_for_saga(f"the full error of the provider: {error}")
-
-
-@asynccontextmanager
-async def heartbeats(*, sparse: bool = False) -> AsyncGenerator[None]:
-    """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds.
-
-    Each heartbeat is a write in Temporal. ``sparse`` sends only as many as the activity's timeout needs, for work that
-    runs in large numbers and need not learn of a cancel promptly.
-    """
-    timeout = activity.info().heartbeat_timeout or timedelta()
-    interval = timeout / 4 if sparse else min(timeout / 10, _LONGEST_HEARTBEAT_INTERVAL)
-    interval = max(interval, HEARTBEAT_INTERVAL)
-
-    async def beat() -> None:
-        while True:
-            await asyncio.sleep(interval.total_seconds())
-            activity.heartbeat()
-
-    task = asyncio.create_task(beat())
-    try:
-        yield
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task

@@ -15,7 +15,7 @@ from datetime import timedelta
 from temporalio import activity, workflow
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.ledger import SagaLedger
 from countermand.saga.execution.size_limits import same_call, slim
 from countermand.saga.execution.step import SagaStep

@@ -24,7 +24,8 @@ from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExec
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.execution.activities import heartbeats, is_effect_gone
+from countermand.saga.execution.activities import is_effect_gone
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.history.runs import ClosedSaga, all_steps, closed_sagas_of, read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.history.temporal_queries import SAGA_STATE

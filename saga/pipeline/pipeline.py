@@ -4,7 +4,7 @@
 
     rate limit  ->  span  ->  timeout  ->  the tool's code  ->  outcome
 
-An activity enters the pipeline (``saga/execution/activities.py``), and so does a read that a graph runs without its
+An activity enters the pipeline (``activity_context.py``), and so does a read that a graph runs without its
 saga (``agents/langgraph/calls/local_read.py``). The stages are the same whether the code runs on the worker or in its
 caller. Either way, the tool's declaration converts a call's failure to a ``ToolError``.
 """

@@ -29,7 +29,7 @@ from temporalio.exceptions import ActivityError, ApplicationError, ApplicationEr
 from countermand.saga.audit.chain import AuditSigner
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.ledger import (
     INVALID,
     NOT_AWAITED,

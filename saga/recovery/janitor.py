@@ -32,7 +32,7 @@ from temporalio.client import (
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.size_limits import slim
 from countermand.saga.execution.step import SagaStep
 from countermand.saga.history.restore_markers import was_held, was_stopped

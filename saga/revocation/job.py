@@ -23,7 +23,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.saga.audit.entries import Actor
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.execution.activity_scheduling import despite_outage, was_not_taken
 from countermand.saga.history.runs import read_closed, read_execution
 from countermand.saga.history.temporal_queries import StoredData, count_workers, read_start_input

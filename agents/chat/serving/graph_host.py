@@ -26,7 +26,7 @@ from countermand.agents.langgraph.transaction.tool_activities import ToolActivit
 from countermand.agents.models.prices import Prices
 from countermand.agents.notices import NoticeRequest, build_notice, render
 from countermand.cache.session_feed import SessionFeed
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.local_activities import attempt_timeout
 from countermand.saga.model.toolset import Toolset

@@ -49,7 +49,7 @@ from countermand.agents.messages import (
 )
 from countermand.agents.notices import NoticeRequest
 from countermand.cache.values import ContextRef, SessionContext
-from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.activity_context import heartbeats
 from countermand.saga.history.temporal_queries import if_found, read_start_input
 from countermand.saga.model.default_timeouts import HEARTBEAT_TIMEOUT
 from countermand.saga.model.local_activities import attempt_timeout, run_local_activity

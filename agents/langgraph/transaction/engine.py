@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from countermand.agents.langgraph.transaction.tool_activities import ResultBackupInterceptor, ToolActivities
 from countermand.saga.client.engine import ClientEngine
-from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.history.runs import closed_sagas_of
 from countermand.saga.model.tool_spec import ToolSpec
 from countermand.saga.model.toolset import Toolset, ToolsetInterceptor

@@ -19,7 +19,7 @@ from temporalio.bridge.temporal_sdk_bridge import PollShutdownError  # pyright: 
 from temporalio.bridge.worker import WorkerConfig
 from typing_extensions import override
 
-from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from tests.support.temporal.activations import run_turns
 from tests.support.temporal.activities import CANCELLED, ScheduledActivity, timed_out
 from tests.support.temporal.clock import now

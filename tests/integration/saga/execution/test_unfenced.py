@@ -7,7 +7,8 @@ from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
 from countermand import SagaState
-from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.activity_context import HEARTBEAT_INTERVAL
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
 from tests.support.keys import step_context
 from tests.support.providers.faulty_tools import hold_stock

@@ -1,0 +1,255 @@
+"""The activities that undo a call, ask whether it may still be undone, and preview its revocation."""
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from pydantic import BaseModel
+from temporalio import activity
+from temporalio.exceptions import ApplicationError
+
+from countermand.saga.execution.activity_context import (
+    EXPECTED,
+    Activity,
+    marked_as_expected,
+    run_attempt,
+    this_attempt,
+    tool_errors,
+)
+from countermand.saga.execution.results import (
+    recorded_args,
+    recorded_result,
+)
+from countermand.saga.execution.undo_verification import (
+    check_environment,
+    finds_effect,
+    recheck_by_probe,
+    undo_without_result,
+    verified_undo,
+    verify_restore,
+)
+from countermand.saga.execution.undoable import check_undoable, check_undoable_again
+from countermand.saga.history.runs import StepPayloads, describe_workflow, load_payloads, read_closed, read_closed_since
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import (
+    REFUSED,
+    PreviewInput,
+    UndoInput,
+    UndoOutput,
+    preview_name,
+    undo_activity_name,
+    undoable_name,
+)
+from countermand.saga.model.changed_values import UndoPreview
+from countermand.saga.model.default_timeouts import CALL_TIMEOUT
+from countermand.saga.model.errors import (
+    DECLARE_RESTORE,
+    AuditLogRewound,
+    ToolRefused,
+    ToolUnavailable,
+    UndoConflict,
+)
+from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.ids import REVOKE
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.serialization import (
+    well_formed,
+)
+from countermand.saga.model.tool_spec import ToolSpec
+from countermand.saga.model.types import (
+    JsonObject,
+    StepContext,
+    UndoResult,
+)
+from countermand.saga.pipeline.pipeline import AttemptPipeline, AttemptRequest, ToolOperation
+from countermand.saga.records.claimants import is_superseded
+
+_RECORD_WITHIN = 2
+"""Seconds that an undo waits for its saga's record."""
+
+_Compensation = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[UndoResult]]
+
+
+def undo_activity(tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline) -> Activity:
+    """The activity that undoes a tool's call."""
+
+    @activity.defn(name=undo_activity_name(tool))
+    async def undo(step: UndoInput) -> UndoOutput:
+        async with _logged_undo(step), tool_errors():
+            # The last recheck ends the watch, so it waits while this worker knows of an attempt that may land.
+            if step.is_last_recheck and pipeline.attempts.may_still_land(step.call):
+                raise ToolUnavailable("an attempt at the call may still take effect")
+            try:
+                return await _undo_step(step, tool, compensate, pipeline)
+            except StillPending as accepted:
+                return UndoOutput(effective=False, pending=accepted.pending)
+
+    return undo
+
+
+@asynccontextmanager
+async def _logged_undo(step: UndoInput) -> AsyncGenerator[None]:
+    """Log a failed attempt at an undo in one line. It may be retried for hours, so only the first has a traceback."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, ApplicationError):
+            why = error.message
+            is_expected = error.category is EXPECTED
+        else:
+            why = f"{type(error).__name__}: {error}"
+            is_expected = False
+        attempt = this_attempt(step.call).attempt
+        call = f"{step.tool} (saga {step.call.saga_id}, step {step.call.step_no})"
+        if isinstance(error, ApplicationError) and error.type == REFUSED:
+            # The refusal may be ours, as for a call in doubt. The tool's undo has then not been called.
+            outcome = f"{call} was not undone"
+        else:
+            outcome = f"the undo of {call} failed at attempt {attempt}"
+        logging.getLogger("countermand").warning(
+            "%s: %s", outcome, masked_for_log(as_one_line(why)), exc_info=attempt == 1 and not is_expected
+        )
+        raise marked_as_expected(error) from None
+
+
+@dataclass(frozen=True)
+class _CallToUndo:
+    """What the functions of a tool get for an undo. ``result`` is None if the call got no response."""
+
+    call: StepContext
+    args: BaseModel
+    result: JsonObject | None
+
+
+async def _load_call(step: UndoInput, tool: ToolSpec) -> _CallToUndo | None:
+    """Load the call that an undo is for. Returns None if a later call has found its effect gone."""
+    await check_environment(step.call)
+    if tool.once_per and await _is_revoked(step.call) and await is_superseded(activity.client(), step.call):
+        return None
+    stored = StepPayloads(step.args, step.result, step.snapshot)
+    if step.left_out is not None:
+        # They were too large for the activity's input, so they are read from the saga's history.
+        stored = await load_payloads(activity.client(), step.call, step.tool, step.left_out)
+    return _CallToUndo(this_attempt(step.call, stored.snapshot), recorded_args(tool, stored.args), stored.result)
+
+
+def undoable_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
+    """The activity that looks ahead to a call's undo. It fails with a conflict if the tool objects."""
+
+    @activity.defn(name=undoable_name(tool))
+    async def undoable(step: UndoInput) -> None:
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, tool.undo_timeout, step.call)):
+            if loaded := await _load_call(step, tool):
+                await check_undoable(tool, loaded.call, loaded.args, loaded.result)
+
+    return undoable
+
+
+async def _undo_step(
+    step: UndoInput, tool: ToolSpec, compensate: _Compensation, pipeline: AttemptPipeline
+) -> UndoOutput:
+    """Run a step's undo, and say what evidence there is that its effect is gone."""
+    async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.UNDO, tool.undo_timeout, step.call)):
+        await _check_not_restored(step.call)
+        loaded = await _load_call(step, tool)
+        if loaded is None:
+            return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
+        call, args, result = loaded.call, loaded.args, loaded.result
+        answered = result is not None
+        is_recheck = step.check is not None
+
+        # An undo that is pending at its provider has passed this check.
+        if not step.is_forced and call.undo_reference is None:
+            check = check_undoable_again if is_recheck or call.attempt > 1 else check_undoable
+            await check(tool, call, args, result)
+        if tool.is_restorable:
+            # This undo writes the snapshot back, so it needs neither a result nor a probe.
+            undone = await compensate(call, args, None)
+            return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
+
+        if result is None:
+            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
+        elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
+            return settled
+        else:
+            undo = partial(compensate, call, args, recorded_result(tool, result))
+        output = await verified_undo(
+            tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
+        )
+    return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _is_revoked(call: StepContext) -> bool:
+    """Whether the running undo belongs to a revocation, or to its residuals."""
+    is_rollback = activity.info().workflow_id == call.saga_id
+    return not is_rollback and await describe_workflow(activity.client(), f"{REVOKE}{call.saga_id}") is not None
+
+
+async def _check_not_restored(call: StepContext) -> None:
+    """Refuse the undo of a saga that runs again from a backup: it may have committed since that backup was made.
+
+    Say Temporal is restored to a moment at which the saga was open. Its client is long gone, so the saga rolls back,
+    and would undo effects that it has committed. Its record in the database shows that.
+    """
+    info = activity.info()
+    if info.workflow_id != call.saga_id:
+        # A revocation, a recovery or a workflow for residuals is meant to undo a saga that has closed.
+        return
+
+    client = activity.client()
+    reading = read_closed_since(client, call.saga_id, call.execution, info.workflow_run_id or "")
+    try:
+        closed = await asyncio.wait_for(reading, _RECORD_WITHIN)
+    except AuditLogRewound as behind:
+        # The database was restored too. It may have lost the record of any saga that began before its gap ended.
+        saga = await client.get_workflow_handle(call.saga_id).describe()
+        if saga.start_time < behind.lost_until:
+            raise ToolRefused(str(behind)) from behind
+        return
+    except Exception:  # noqa: BLE001 - a rollback must not depend on the database
+        return
+    # A saga writes its record when it closes, so one that is still undoing has none, unless it has closed once before.
+    # If it was rolled back completely then, the same undos are harmless.
+    if closed is not None and closed.state is not SagaState.COMPENSATED:
+        raise ToolRefused(f"the saga's record says that it is {closed.state}: {DECLARE_RESTORE}")
+
+
+def preview_activity(tool: ToolSpec, pipeline: AttemptPipeline) -> Activity:
+    """The activity that says what the undo of a committed step would find, before a person confirms a revocation."""
+
+    @activity.defn(name=preview_name(tool.name))
+    async def preview(given: PreviewInput) -> UndoPreview:
+        async with run_attempt(pipeline, AttemptRequest(tool, ToolOperation.PREVIEW, CALL_TIMEOUT)):
+            step = await _committed_step(given)
+            if not step.in_effect or await is_superseded(activity.client(), step.call):
+                return UndoPreview(is_gone=True)
+
+            await check_environment(step.call)
+            call = step.call.model_copy(update={"snapshot": step.snapshot})
+            args = recorded_args(tool, step.args)
+            try:
+                await check_undoable(tool, call, args, step.result)
+            except UndoConflict as objection:
+                return UndoPreview(objection=str(objection))
+            if tool.preview is not None:
+                return await tool.preview(call, args)
+
+            is_found = await finds_effect(tool, call, args)
+            return UndoPreview(has_looked=is_found is not None or tool.undoable is not None, is_gone=is_found is False)
+
+    return preview
+
+
+async def _committed_step(given: PreviewInput) -> RecordedStep:
+    """Read a step from its saga's record. Raises ``ToolRefused`` unless that still has its arguments and result."""
+    record = await read_closed(activity.client(), given.saga_id, given.execution)
+    steps = record.steps if record else ()
+    step = next((step for step in steps if step.no == given.step_no), None)
+    if step is None or step.left_out is not None:
+        raise ToolRefused("its record has expired, or was erased")
+    return step
