@@ -122,7 +122,9 @@ class WrappedGraphRun:
         watched = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [*self._handlers, self.tracker]})
         settings = {**(config.get("configurable") or {})}
         if self._thread:
-            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction, self._sync_state)
+            # A run that has a saga by now may have waited for another run, which has changed the thread.
+            loaded = None if self.transaction.saga_client.started else self._thread.loaded
+            settings[CHECKPOINTER] = GuardedCheckpointer(self._thread.saver, self.transaction, self._sync_state, loaded)
         return config | {"callbacks": watched.get("callbacks"), "configurable": settings}
 
     @property

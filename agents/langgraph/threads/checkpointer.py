@@ -16,7 +16,13 @@ from functools import cached_property
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
-from langgraph.checkpoint.base import BaseCheckpointSaver, ChannelVersions, Checkpoint, CheckpointMetadata
+from langgraph.checkpoint.base import (
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+)
 from typing_extensions import override
 
 from countermand.agents.langgraph.internals import without_partial_output
@@ -27,14 +33,27 @@ _Writes = Sequence[tuple[str, Any]]
 
 
 class GuardedCheckpointer(BaseCheckpointSaver[Any]):
-    """A proxy for the checkpointer of a run and its subgraphs. ``sync_state`` stores the call log in the saga."""
+    """A proxy for the checkpointer of a run and its subgraphs.
+
+    Args:
+        saver: The application's checkpointer.
+        transaction: The run's transaction.
+        sync_state: Stores the call log in the saga.
+        loaded: The checkpoint that the run starts from, if it has just been read. It answers the run's first read, so
+            that a long conversation is not deserialized twice.
+    """
 
     def __init__(
-        self, saver: "BaseCheckpointSaver[Any]", transaction: Transaction, sync_state: EngineWork[None]
+        self,
+        saver: "BaseCheckpointSaver[Any]",
+        transaction: Transaction,
+        sync_state: EngineWork[None],
+        loaded: CheckpointTuple | None = None,
     ) -> None:
         self._saver = saver
         self._transaction = transaction
         self._sync_state = sync_state
+        self._loaded = loaded
 
     @override
     def __getattribute__(self, name: str) -> Any:
@@ -45,7 +64,21 @@ class GuardedCheckpointer(BaseCheckpointSaver[Any]):
 
     @override
     def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "GuardedCheckpointer":
+        # The loaded checkpoint is left out, because it was deserialized without these types.
         return GuardedCheckpointer(self._saver.with_allowlist(extra_allowlist), self._transaction, self._sync_state)
+
+    @override
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return self._take_loaded(config) or self._saver.get_tuple(config)
+
+    @override
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return self._take_loaded(config) or await self._saver.aget_tuple(config)
+
+    def _take_loaded(self, config: RunnableConfig) -> CheckpointTuple | None:
+        loaded = self._loaded
+        self._loaded = None
+        return None if config.get("configurable", {}).get("checkpoint_ns") else loaded
 
     @override
     def put(

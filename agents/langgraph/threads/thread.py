@@ -20,7 +20,7 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Literal, Self, cast
@@ -231,12 +231,14 @@ class GraphThread:
         graph: The graph, with the checkpointer of the run.
         checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
         start: The id of the checkpoint that the run starts from, once ``origin`` has read it; None if there is none.
+        loaded: That checkpoint, if its run has ended. Reading the state again, or writing to it, drops this copy.
     """
 
     graph: AnyGraph
     id: str
     checkpoint_id: str | None
     start: str | None = None
+    loaded: CheckpointTuple | None = field(default=None, init=False, repr=False)
 
     @classmethod
     def of(cls, graph: AnyGraph, config: RunnableConfig) -> Self | None:
@@ -280,6 +282,7 @@ class GraphThread:
             is_first_read = not edits
             if is_first_read:
                 self.start = saved.checkpoint["id"]
+                self.loaded = None if awaited_nodes(saved) or saved.pending_writes else saved
             if saga_ref := saga_ref_of(saved):
                 return self._origin(saved, saga_ref, edits)
             if saved.metadata.get("source") not in _EDITS:
@@ -393,11 +396,13 @@ class GraphThread:
             await self._put_writes([("messages", update)], NO_TASK, caller)
 
     async def _put_writes(self, writes: Sequence[tuple[str, Any]], task_id: str, caller: WaitingCaller) -> None:
+        self.loaded = None
         start = replace(self, checkpoint_id=self.start).config
         await caller.call(self.saver.put_writes, self.saver.aput_writes, start, writes, task_id)
 
     async def state(self, caller: WaitingCaller) -> StateSnapshot:
         """Read the thread's state at its checkpoint."""
+        self.loaded = None
         return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
 
     async def append_notice(self, report: SagaReport, notice: str, caller: WaitingCaller, *, run_id: object) -> bool:

@@ -408,14 +408,14 @@ def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> 
         prompt: The fields of each message.
         masks: Whether to mask secrets in the texts.
     """
-    new: list[RecordedPromptMessage] = []
+    new: list[Mapping[str, Any]] = []
     for message in prompt:
         is_response = message["type"].lower().startswith("ai")  # A streamed one has the type "AIMessageChunk".
         if is_response:
             new.clear()
         elif message["type"] != "system":
-            new.append(_as_new_message(message, masks=masks))
-    return tuple(new)
+            new.append(message)
+    return tuple(_as_new_message(message, masks=masks) for message in new)
 
 
 def _digest_of_instructions(prompt: Iterable[BaseMessage]) -> str:

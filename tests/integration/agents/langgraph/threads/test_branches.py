@@ -400,6 +400,26 @@ def test_runs_that_do_not_overlap_list_no_checkpoints_and_their_marks_sort_first
     assert first.config == newest.config == chat.agent.get_state(chat.thread).config
 
 
+def test_a_run_without_a_write_loads_its_checkpoint_once(sagas: Countermand) -> None:
+    namespaces: list[str] = []
+
+    class Saver(InMemorySaver):
+        @override
+        def get_tuple(self, config: Any) -> Any:
+            namespaces.append(config["configurable"].get("checkpoint_ns", ""))
+            return super().get_tuple(config)
+
+    chat = Chat(sagas.wrap(create_agent(Obedient(script=()), [keep], checkpointer=Saver())))
+    chat.say("keep:Rome")
+    earlier = chat.messages
+    namespaces.clear()
+
+    result = chat.agent.invoke({"messages": [""]}, chat.thread)
+
+    assert namespaces.count("") == 1
+    assert result["messages"][:-2] == earlier
+
+
 _TURN = st.lists(st.sampled_from(["keep", "keep", "keep_if_approved", "!"]), max_size=3)
 _ACTION = st.tuples(st.sampled_from(["say", "say", "edit", "regenerate", "approve"]), _TURN, st.integers(0, 9))
 
