@@ -295,3 +295,23 @@ def test_the_approval_of_an_unfinished_turn_approves_nothing_later(
     chat.invoke(approve, keyed("yes"))
 
     assert desk.made == ["taxi"]
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_the_first_of_two_approvals_in_one_node_approves_nothing_later(
+    sagas: Countermand, desk: Desk, *, is_edited: bool
+) -> None:
+    graph = chain(assistant(desk))
+    graph.checkpointer = InMemorySaver()
+    chat = sagas.wrap(graph, policy=Policy(approvals={"book": "always"}))
+    approve: Any = Command(resume={"decisions": [{"type": "approve"}]})
+    chat.invoke(first(""), THREAD)
+    before_order = chat.get_state(THREAD).config
+    chat.invoke(first("book:taxi book:flight"), THREAD)
+    chat.invoke(approve, keyed("yes"))
+    chat.invoke(approve, keyed("yes again"))
+
+    chat.invoke(first("book:room"), before_order if is_edited else THREAD)
+    chat.invoke(approve, keyed("yes"))
+
+    assert desk.made == ["taxi", "flight"]
