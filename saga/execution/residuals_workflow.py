@@ -441,7 +441,7 @@ class ResidualsWorkflow:
 
     def _is_intact(self) -> bool:
         """Whether a step that can't be undone has stopped the saga, and no other was undone. It can then commit."""
-        if self._revoked:
+        if self._revoked or any(step.call.is_extra_effect and step.is_residual for step in self._held):
             return False
         if any(step.undo.holds_saga for step in self._held):
             done = [step for step in self._steps if step.forward.outcome is CallOutcome.DONE]
@@ -449,7 +449,9 @@ class ResidualsWorkflow:
             is_any_undone = any((step.undo.no and not step.undo.holds_saga) or step.was_undone for step in done)
             return not (is_any_in_doubt or is_any_undone or self._given_up)
         return self._ledger.pivoted and all(
-            step.undo.status is CompensationStatus.NONE and step not in self._given_up for step in self._held
+            step.undo.status is CompensationStatus.NONE and step not in self._given_up
+            for step in self._held
+            if not step.call.is_extra_effect
         )
 
     def _accept(self) -> None:
@@ -525,7 +527,7 @@ class ResidualsWorkflow:
         if choice is ResidualAction.ACCEPT and not self._is_intact():
             raise ApplicationError(
                 "--accept needs a saga that has stopped at a step that can't be undone, with no step undone, "
-                "in doubt, given up or revoked: use --retry, --done-by-hand or --give-up"
+                "in doubt, doubled, given up or revoked: use --retry, --done-by-hand or --give-up"
             )
         if choice in {ResidualAction.KEEP, ResidualAction.OVERWRITE} and step.undo.conflict is None:
             raise ApplicationError(f"step {step.no} has no conflict: use --retry, --done-by-hand or --give-up")

@@ -114,7 +114,9 @@ def _delivery_id(completion: StepCompletion, step: RecordedStep) -> str:
     """The id of a completion's workflow. A repeat has the same id, and so gets the first status."""
     # The status "changed" is only a hint to check the step now. If it is sent again, it may be about another change.
     is_hint = completion.status == "changed"
-    name = uuid.uuid4().hex if is_hint else digest(completion.model_dump(mode="json"))[-32:]
+    # An undo that is reported failed again, in other words, must not reopen what an operator has made up for.
+    content = completion.model_dump(mode="json", include={"key", "status"} if completion.undo else None)
+    name = uuid.uuid4().hex if is_hint else digest(content)[-32:]
     return f"{COMPLETION}{step.call.step_id}/{name}"
 
 

@@ -241,12 +241,13 @@ def _corrected_by(report: SagaReport, steps: Iterable[RecordedStep]) -> list[Rec
     No history shows that an operator has undone a step by hand (``vouched_by``), that an undo is no longer retried, or
     that an error which probably had no effect counts as a refusal once its undo has run.
     """
-    vouched = {step.key: step for step in report.steps if step.vouched_by}
-    failed = {step.key for step in report.steps if step.compensation is CompensationStatus.FAILED}
-    refused = {step.key for step in report.steps if step.outcome is CallOutcome.REFUSED}
+    vouched = {(step.no, step.key): step for step in report.steps if step.vouched_by}
+    failed = {(step.no, step.key) for step in report.steps if step.compensation is CompensationStatus.FAILED}
+    refused = {(step.no, step.key) for step in report.steps if step.outcome is CallOutcome.REFUSED}
 
     def corrected(step: RecordedStep) -> RecordedStep:
-        key = step.call.step_key
+        # A call's second effect has the same key, and a number of its own.
+        key = (step.no, step.call.step_key)
         if by_hand := vouched.get(key):
             evidence = "verified" if by_hand.verified else "returned"
             changes = {"compensation": CompensationStatus.DONE, "vouched_by": by_hand.vouched_by, "evidence": evidence}

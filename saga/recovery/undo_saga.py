@@ -39,7 +39,7 @@ from countermand.saga.history.runs import (
 from countermand.saga.history.steps import RecordedStep, decode
 from countermand.saga.history.temporal_queries import quoted
 from countermand.saga.model.errors import AuditError, CountermandError
-from countermand.saga.model.ids import RECOVER, REVOKE, execution_of
+from countermand.saga.model.ids import RECOVER, RESIDUALS, REVOKE, execution_of
 from countermand.saga.model.reports import LASTING, CauseKind, RollbackCause, SagaReport, SagaState
 from countermand.saga.model.tool_descriptor import ToolDescriptor
 from countermand.saga.model.tool_spec import ToolSpec
@@ -330,8 +330,8 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
 
     state = await _state_at_close(client, saga_id)
     has_stopped = state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-    if has_stopped:
-        # Its residuals may have been resolved or accepted since. A repeated request gets the first one's result.
+    if has_stopped or await describe_workflow(client, f"{RESIDUALS}{saga_id}"):
+        # Residuals may have been found, resolved or accepted since. A repeated request gets the first one's result.
         is_repeat = await revocation(client, saga_id) is not None
         state = SagaState.COMMITTED if is_repeat else (await read_saga(client, saga_id)).state
     if state not in LASTING:

@@ -545,8 +545,18 @@ async def test_each_part_whose_refund_is_taken_back_after_its_resend_is_reported
         retry = ResidualDecision(step_no=detail.residuals[0].step_no, choice=ResidualAction.RETRY, by="ada")
         with pytest.raises(CountermandError, match="--done-by-hand"):
             await decide(client, saga.id, retry)
+        with pytest.raises(CountermandError, match="needs_attention"):
+            await own.arevoke(saga.id, by="ada", reason="cancelled")
+        for part in detail.residuals:
+            by_hand = ResidualDecision(
+                step_no=part.step_no, choice=ResidualAction.DONE_BY_HAND, by="ada", reason="wire"
+            )
+            await decide(client, saga.id, by_hand)
+        await complete(client, StepCompletion(key=agency.refunds[0], status="failed", reason="in other words"))
+        resolved = await read_saga(client, saga.id)
 
-    assert detail.state == "needs_attention"
+    assert (detail.state, resolved.state) == ("needs_attention", "committed")
+    assert [step.in_effect for step in resolved.steps] == [True, True]
     assert (list(agency.charges.values()), len(agency.refunds)) == ([True, True], 2)
 
 
