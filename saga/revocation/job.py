@@ -166,7 +166,7 @@ class PreviewedSaga(FrozenModel):
 
     def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
-        if any(step.may_depend_on_others for step in self.preview.steps):
+        if any(step.may_depend_on_others for step in self.preview.steps) and not self._has_locks_like(newer):
             # Any newer saga may be the cause, in a way that no digest shows.
             return True
         changes = set(self.changes)
@@ -174,6 +174,15 @@ class PreviewedSaga(FrozenModel):
             return True
         # Two sagas that only use the same object are independent.
         return not set(self.uses).isdisjoint(newer.changes)
+
+    def _has_locks_like(self, other: "PreviewedSaga") -> bool:
+        """Whether all undos of two sagas have the same lock templates, so that different locks mean different objects.
+
+        With ``cart:{principal.user}`` throughout, Ada's orders can't affect Bob's. But a bulk update that locks
+        ``tickets``, or nothing, may change what another tool locks as ``ticket:{args.id}``.
+        """
+        templates = {step.lock_templates for step in (*self.saga.steps, *other.saga.steps) if step.undo is not None}
+        return len(templates) == 1 and all(templates)
 
 
 def page_id(job_id: str, kind: Literal["preview", "report"], number: int) -> str:

@@ -17,6 +17,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.access import Scope, TenantScope
 from countermand.saga.model.changed_values import references_in, short_digest
 from countermand.saga.model.conflicts import in_words, shown_fields
+from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.reports import LASTING, SagaState
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool_descriptor import describe_undo
@@ -122,7 +123,8 @@ class SelectionCursor(FrozenModel):
 class SelectedStep(FrozenModel):
     """A step that is in effect. ``undo`` says how it is undone; None if it is irreversible.
 
-    ``changes`` and ``uses`` are as in ``UndoPreview``, as far as its record shows them.
+    ``changes`` and ``uses`` are as in ``UndoPreview``, as far as its record shows them. ``lock_templates`` are those
+    that have named its locks, if these are known.
     """
 
     no: int
@@ -131,6 +133,7 @@ class SelectedStep(FrozenModel):
     undo: Text | None
     changes: tuple[str, ...]
     uses: tuple[str, ...]
+    lock_templates: tuple[str, ...] = ()
 
 
 class SelectedSaga(FrozenModel):
@@ -305,4 +308,13 @@ def _selected_step(step: RecordedStep, tools: Toolset, undo: str | None) -> Sele
         undo=undo,
         changes=(*locked, *created),
         uses=tuple(references_in(step.args))[:_MOST_REFERENCES],
+        lock_templates=_lock_templates_of(step, tools),
     )
+
+
+def _lock_templates_of(step: RecordedStep, tools: Toolset) -> tuple[str, ...]:
+    """The templates of a step's locks. Empty if it had no lock, or a release has changed or removed its tool's."""
+    tool = tools.find(step.tool)
+    templates = tool.locks if tool else ()
+    names = set(lock_names(templates, step.args, step.call.principal))
+    return templates if names and names.issubset(step.call.locks) else ()
