@@ -293,7 +293,7 @@ async def _start_revocation(client: Client, saga_id: str, why: RevocationTrigger
 
 
 async def _read_from_record(client: Client, saga_id: str) -> _CommittedSaga | None:
-    """Read a saga that has committed in its first run, with one request to Temporal. None for any other saga."""
+    """Read a saga that has committed in its first run, without its history. None for any other saga."""
     run = await describe_workflow(client, saga_id)
     if run is None or run.status is not WorkflowExecutionStatus.COMPLETED or final_state(run, None) not in LASTING:
         return None
@@ -302,7 +302,7 @@ async def _read_from_record(client: Client, saga_id: str) -> _CommittedSaga | No
         record = await read_closed(client, saga_id, execution_of(run.run_id))
     except AuditError:
         return None
-    if record is None or record.state not in LASTING:
+    if record is None or record.state not in LASTING or await _has_had_residuals(client, saga_id):
         return None
 
     tools = [tools_of(client).find(step.tool) for step in record.steps]
@@ -310,6 +310,11 @@ async def _read_from_record(client: Client, saga_id: str) -> _CommittedSaga | No
         # An operator's process may lack the tools. The saga's history describes them.
         return None
     return _CommittedSaga(record.steps, inherit(record.options, SagaOptions()), run.task_queue)
+
+
+async def _has_had_residuals(client: Client, saga_id: str) -> bool:
+    """Whether a saga has a residuals workflow. A committed saga gets one if a call has had a second effect."""
+    return await describe_workflow(client, f"{RESIDUALS}{saga_id}") is not None
 
 
 async def _read_from_histories(client: Client, saga_id: str) -> _CommittedSaga:
@@ -330,7 +335,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
 
     state = await _state_at_close(client, saga_id)
     has_stopped = state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
-    if has_stopped or await describe_workflow(client, f"{RESIDUALS}{saga_id}"):
+    if has_stopped or await _has_had_residuals(client, saga_id):
         # Residuals may have been found, resolved or accepted since. A repeated request gets the first one's result.
         is_repeat = await revocation(client, saga_id) is not None
         state = SagaState.COMMITTED if is_repeat else (await read_saga(client, saga_id)).state

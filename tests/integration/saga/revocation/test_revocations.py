@@ -485,3 +485,37 @@ async def test_a_preview_of_random_edits_comes_true(team: Team, seed: int) -> No
     done = {line.id: line.outcome async for line in revocation_lines(client, report)}
     assert done == {saga: "compensated" if outcome == "undo" else outcome for saga, outcome in promised.items()}
     assert {at: team.tracker.issues[at[0]][at[1]] for at in theirs} == theirs
+
+
+@pytest.mark.parametrize(("lock", "overlaps"), [("cart:{args.cart}", True), ("order:{args.cart}", False)])
+def test_checkouts_of_different_carts_are_revoked_in_parallel_if_their_locks_say_so(
+    team: Team, lock: str, *, overlaps: bool
+) -> None:
+    carts = {"a": {"mugs": 0}, "b": {"mugs": 0}}
+    both_cancel = threading.Barrier(2, timeout=20 if overlaps else 1)
+
+    @restorable(
+        read=lambda call: carts[call.args["cart"]].copy(),
+        write=lambda call: carts[call.args["cart"]].update(call.value),
+        locks="cart:{args.cart}",
+    )
+    def add_mug(cart: str) -> None:
+        carts[cart]["mugs"] = 1
+
+    def cancel(call: Call) -> None:
+        with suppress(threading.BrokenBarrierError):
+            both_cancel.wait()
+        carts[call.args["cart"]]["mugs"] = 1
+
+    @compensable(undo=cancel, locks=lock)
+    def check_out(cart: str) -> None:
+        carts[cart]["mugs"] = 0
+
+    team.sagas.add(add_mug, check_out)
+    for cart in carts:
+        team.commit(partial(add_mug, cart), partial(check_out, cart))
+
+    team.confirm(team.preview())
+
+    assert carts == {"a": {"mugs": 0}, "b": {"mugs": 0}}
+    assert both_cancel.broken is not overlaps
