@@ -249,8 +249,14 @@ class SagaStep:
 
     @property
     def is_undo_unconfirmed(self) -> bool:
-        """True if an undo that can't be repeated has answered, and its probe has yet to confirm that."""
-        if self.tool.undo_names_effect or self.tool.is_restorable or self.may_land_late:
+        """True if an effect may yet turn up that no further undo could remove, so that earlier undos have to wait.
+
+        - A checkout got no response. It may still land, and then ship: its tool declares ``undoable``.
+        - An undo that can't be repeated has answered, and its probe has yet to confirm that.
+        """
+        if self.may_land_late:
+            return self.tool.undoable is not None and self.is_residual and not self.was_undone
+        if self.tool.undo_names_effect or self.tool.is_restorable:
             return False
         return self.awaits_recheck or (self.undo.recheck is not None and self.may_be_in_effect)
 

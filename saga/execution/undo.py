@@ -423,8 +423,8 @@ def _is_unordered(step: SagaStep) -> bool:
     A tool can declare that. A recheck only repeats an undo that already ran in order, and a step in doubt may wait days
     for an operator.
     """
-    repeats_undo = step.undo.recheck is not None and not step.is_undo_unconfirmed
-    return step.tool.independent_undo or repeats_undo or step.in_doubt
+    may_be_passed = step.undo.recheck is not None or step.in_doubt
+    return step.tool.independent_undo or (may_be_passed and not step.is_undo_unconfirmed)
 
 
 def _late_update_of(step: SagaStep, steps: Sequence[SagaStep]) -> SagaStep | None:

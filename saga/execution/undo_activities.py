@@ -20,6 +20,7 @@ from countermand.saga.execution.activity_context import (
     tool_errors,
 )
 from countermand.saga.execution.results import (
+    log_for_saga,
     recorded_args,
     recorded_result,
 )
@@ -159,29 +160,54 @@ async def _undo_step(
         loaded = await _load_call(step, tool)
         if loaded is None:
             return UndoOutput(effective=False, evidence="verified", detail="a later call has found the effect gone")
-        call, args, result = loaded.call, loaded.args, loaded.result
-        answered = result is not None
-        is_recheck = step.check is not None
 
         # An undo that is pending at its provider has passed this check.
-        if not step.is_forced and call.undo_reference is None:
-            check = check_undoable_again if is_recheck or call.attempt > 1 else check_undoable
-            await check(tool, call, args, result)
-        if tool.is_restorable:
-            # This undo writes the snapshot back, so it needs neither a result nor a probe.
-            undone = await compensate(call, args, None)
-            return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
-
-        if result is None:
-            undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
-        elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
-            return settled
-        else:
-            undo = partial(compensate, call, args, recorded_result(tool, result))
-        output = await verified_undo(
-            tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
-        )
+        must_ask = not step.is_forced and loaded.call.undo_reference is None
+        if must_ask:
+            is_repeat = step.check is not None or loaded.call.attempt > 1
+            check = check_undoable_again if is_repeat else check_undoable
+            await check(tool, loaded.call, loaded.args, loaded.result)
+        try:
+            output = await _undo_and_verify(step, tool, compensate, loaded)
+        except ToolRefused:
+            # The order may have shipped since the question. Its saga then stays whole, and releases its locks.
+            if must_ask:
+                await _raise_objection(tool, loaded)
+            raise
     return output.model_copy(update={"detail": well_formed(output.detail)})
+
+
+async def _raise_objection(tool: ToolSpec, loaded: _CallToUndo) -> None:
+    """Raise ``UndoConflict`` if ``undoable`` explains why an undo was refused."""
+    try:
+        await check_undoable_again(tool, loaded.call, loaded.args, loaded.result)
+    except UndoConflict:
+        raise
+    except Exception as error:  # noqa: BLE001 - it must not have a refused undo retried
+        log_for_saga(f"{tool.name} can't say whether it may still be undone: {as_one_line(error)}")
+
+
+async def _undo_and_verify(
+    step: UndoInput, tool: ToolSpec, compensate: _Compensation, loaded: _CallToUndo
+) -> UndoOutput:
+    call = loaded.call
+    args = loaded.args
+    answered = loaded.result is not None
+    is_recheck = step.check is not None
+    if tool.is_restorable:
+        # This undo writes the snapshot back, so it needs neither a result nor a probe.
+        undone = await compensate(call, args, None)
+        return verify_restore(undone, call, answered=answered, last_recheck=step.is_last_recheck)
+
+    if loaded.result is None:
+        undo = partial(undo_without_result, tool, compensate, call, args, is_recheck=is_recheck)
+    elif is_recheck and (settled := await recheck_by_probe(tool, call, args, is_last=step.is_last_recheck)):
+        return settled
+    else:
+        undo = partial(compensate, call, args, recorded_result(tool, loaded.result))
+    return await verified_undo(
+        tool, undo, call, args, answered=answered, last_recheck=step.is_last_recheck, is_recheck=is_recheck
+    )
 
 
 async def _is_revoked(call: StepContext) -> bool:

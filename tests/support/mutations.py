@@ -264,7 +264,7 @@ ALL = {
         )
     ),
     "simulation that undoes without evidence": _simulated(
-        Change("saga/execution/undo_activities.py", "if result is None:", "if False:")
+        Change("saga/execution/undo_activities.py", "if loaded.result is None:", "if False:")
     ),
     "simulation without the check after an undo": Mutation(
         _RETURNED,

@@ -185,6 +185,49 @@ async def test_a_refund_waits_for_the_probe_of_an_undo_by_values(sagas: Counterm
     assert (ended.state, shop.status, shop.is_paid) == ("needs_attention", "new", True)
 
 
+@pytest.mark.parametrize(
+    ("lands", "ending"), [(True, ("needs_attention", "shipped", True)), (False, ("compensated", "none", False))]
+)
+async def test_a_refund_waits_for_a_checkout_that_may_still_land(
+    sagas: Countermand, ending: tuple[str, str, bool], *, lands: bool
+) -> None:
+    shop = Shop()
+    _, pay = shop.tools()
+
+    @compensable(
+        undo=lambda _: None,
+        undoable=lambda _: shop.status == "new",
+        probe=lambda _: shop.status != "none",
+        max_attempts=1,
+        lands_within=10 * SOON,
+        visible_within=SOON,
+    )
+    def check_out(what: str) -> None:
+        """Place an order."""
+        raise TimeoutError(what)
+
+    with ran(sagas, pay, check_out) as (own, report):
+        if lands:
+            shop.ship()
+        ended = await settled(await own.client(), report)
+
+    assert (ended.state, shop.status, shop.is_paid) == ending
+
+
+def test_an_order_that_ships_during_its_undo_does_not_lock_its_customer_out(sagas: Countermand) -> None:
+    shop = Shop()
+
+    def cancel(_call: Call) -> None:
+        shop.ship()
+        raise ToolRefused("it has shipped")
+
+    order, pay = shop.tools(undo=cancel, locks=f"cart:{uuid.uuid4().hex}")
+    with ran(sagas, pay, order, gift_wrap) as (own, _), own.transaction():
+        order("the next lamp")
+
+    assert (shop.status, shop.is_paid) == ("new", True)
+
+
 def test_a_shipped_order_is_not_revoked(sagas: Countermand) -> None:
     shop = Shop(pay=[Shop.ship])
 
