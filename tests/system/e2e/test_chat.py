@@ -262,3 +262,38 @@ async def test_undo_takes_back_the_last_order_after_a_preview(
     assert "Send confirmation: can't be undone" in ran.out
     assert "Your last request is undone, except for what can't be: Send confirmation. You get" in ran.out
     assert {effect.provider for effect in await embedded_world.active_effects()} == {"mail"}
+
+
+async def test_only_the_user_of_a_chat_continues_it_and_undoes_its_order(
+    commands: Commands, embedded_world: WorldUnderTest
+) -> None:
+    chat_as = ("chat", "--yes", "--session", uuid.uuid4().hex, "--user")
+    await commands.run(*chat_as, "ada", "-m", ORDER)
+
+    bobs = await commands.run(*chat_as, "bob", "-m", "/undo", "-m", ORDER)
+    assert "belongs to another user" in bobs.err
+    assert kinds(await embedded_world.state()) == sorted(EFFECTS)
+
+    await commands.run(*chat_as, "ada", "-m", "/undo")
+    assert kinds(await embedded_world.state()) == ["message"]
+
+
+@pytest.mark.usefixtures("running")
+async def test_undo_without_an_order_says_so(commands: Commands) -> None:
+    ran = await commands.run("chat", "-m", "/undo")
+
+    assert (ran.code, ran.out, ran.err) == (5, "", "This conversation has no order to undo.\n")
+
+
+async def test_a_chat_cannot_act_for_another_user_under_four_eyes(tmp_path: Path) -> None:
+    (tmp_path / "strict.py").write_text(
+        "from countermand import Policy\n"
+        "from order_desk.agents import graph, sagas\n"
+        "agent = sagas.wrap(graph.compile(), policy=Policy(four_eyes=True))\n"
+    )
+    with_app = Commands(tmp_path / "state", {"PYTHONPATH": str(tmp_path)})
+
+    ran = await with_app.run("chat", "--graph", "strict:agent", "--user", "ada", "-m", ORDER)
+
+    assert ran.code == 2
+    assert "--user: the graph's policy has four_eyes" in ran.err

@@ -21,6 +21,7 @@ from countermand.cache.connection import RedisConnection
 from countermand.cache.session_feed import SessionFeed
 from countermand.cli.commands.chat.repl import ChatTerminal
 from countermand.cli.options.graphs import Configurable, GraphChoice, SelectedGraph, load_selected_graph
+from countermand.cli.options.sagas import checked_id, local_user
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -52,16 +53,20 @@ def chat(
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
+    user: Annotated[str | None, Parameter(help="The user for whom the agent acts. Default: your account.")] = None,
     model: Annotated[str | None, Parameter(help="provider:model, script:PATH, or the demo's stub.")] = None,
     graph: GraphChoice = None,
     configurable: Configurable = (),
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
     name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else session
+    acts_for = local_user() if user is None else checked_id("--user", user)
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
     selected = load_selected_graph(graph).configured(configurable)
+    if user and selected.graph.policy.four_eyes:
+        raise CommandError("--user: the graph's policy has four_eyes, which has to know who asks: omit --user", USAGE)
     # A named session may exist already, and then keeps its model. So its default model is chosen later, if at all.
     chosen = selected.choose_model(model) if model or session is None else None
 
@@ -81,6 +86,7 @@ def chat(
                 chat_client,
                 simulator,
                 settings=selected.settings,
+                user=acts_for,
                 yes=yes,
                 as_json=json_output,
             )
@@ -94,19 +100,15 @@ def chat(
                 terminal.attach(file)
             if message:
                 return terminal.say_all(message)
-            return terminal.converse(_options_to_repeat(graph, configurable))
+            return terminal.converse(_options_to_repeat(graph, user, configurable))
         finally:
             run_in(runner, stack.aclose())
 
 
-def _options_to_repeat(graph: str | None, configurable: tuple[str, ...]) -> str:
+def _options_to_repeat(graph: str | None, user: str | None, configurable: tuple[str, ...]) -> str:
     """Return the options that a later command needs in order to continue this session, each after a space."""
-    options = ""
-    if graph:
-        options += f" --graph {graph}"
-    for assignment in configurable:
-        options += f" --configurable {shlex.quote(assignment)}"
-    return options
+    options = [("--graph", graph), ("--user", user), *(("--configurable", each) for each in configurable)]
+    return "".join(f" {option} {shlex.quote(value)}" for option, value in options if value)
 
 
 def _check(session: str, messages: tuple[str, ...]) -> None:

@@ -87,6 +87,8 @@ _KEYS = "Ctrl-C stops and undoes the current turn; /undo revokes the last order;
 
 _STOPPING = "Stopping this turn and undoing its steps … (press Ctrl-C again to exit; the undo continues)"
 
+_NOTHING_TO_UNDO = "This conversation has no order to undo."
+
 _MASKED = "A card number or an API key was removed from your message. It is not stored or sent to a model."
 
 
@@ -98,6 +100,7 @@ class ChatTerminal:
         chat: The conversation.
         simulator: The simulated providers that ``/fault`` controls, if the tools have any.
         settings: Locate the key that signs approvals.
+        user: For whom the agent acts. Approvals and revocations are recorded under the account at the prompt.
         yes: Every message is confirmed in advance.
         as_json: Print JSON, and never prompt for an approval.
     """
@@ -109,6 +112,7 @@ class ChatTerminal:
         simulator: Simulator | None,
         *,
         settings: Settings,
+        user: str,
         yes: bool,
         as_json: bool,
     ) -> None:
@@ -117,6 +121,7 @@ class ChatTerminal:
         self._chat = chat
         self._simulator = simulator
         self._console = stderr()
+        self._user = user
         self._yes = yes
         self._as_json = as_json
         self._can_ask = sys.stdin.isatty() and not as_json
@@ -235,7 +240,7 @@ class ChatTerminal:
         actor = f"operator:{local_user()}"
         # A wrapped graph of another user or application may have a thread with the conversation's name.
         selection = Selection(
-            thread=self._chat.session, started_by=local_user(), task_queue=self._chat.task_queue, last=True
+            thread=self._chat.session, started_by=self._user, task_queue=self._chat.task_queue, last=True
         )
         scope = TenantScope(tenant=self._chat.tenant)
         try:
@@ -257,7 +262,11 @@ class ChatTerminal:
                 return NO_EFFECT
             found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="revoked with /undo"))
         except CountermandError as error:
-            return self._fail(str(error))
+            # Any other refusal is about an order that exists, and must not read as if there were none.
+            if not str(error).startswith("no committed saga is left"):
+                return self._fail(str(error))
+            self._console.print(_NOTHING_TO_UNDO)
+            return NO_EFFECT
         self._show_revocation(found, show_undo_result)
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
 
@@ -268,7 +277,7 @@ class ChatTerminal:
             (order,) = found.sagas
             show(stdout(), order)
         else:
-            stdout().print("This conversation has no order to undo.")
+            self._console.print(_NOTHING_TO_UNDO)
 
     def _turn(self, text: str) -> int:
         """Send a message with the waiting attachments, show the turn, and return its exit code."""
@@ -277,7 +286,7 @@ class ChatTerminal:
         self._attachments = ()
 
         try:
-            message = SendMessageRequest(text=text, attachments=files, confirmed=self._yes, by=local_user())
+            message = SendMessageRequest(text=text, attachments=files, confirmed=self._yes, by=self._user)
             if message.text != text:
                 # ``SendMessageRequest`` masks secrets in its text.
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)

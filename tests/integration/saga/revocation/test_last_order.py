@@ -165,7 +165,7 @@ def test_undo_at_the_terminal_leaves_another_users_thread_of_the_same_name(desk:
         agent: Any = create_agent(Obedient(script=()), [desk.book])  # pyright: ignore[reportUnknownVariableType]
         served = sagas.serve(agent, name="desk")
         chat = ChatClient(client=runner.run(sagas.client()), task_queue=sagas.task_queue, session=name, graph=served)
-        terminal = ChatTerminal(runner, chat, None, settings=settings, yes=True, as_json=True)
+        terminal = ChatTerminal(runner, chat, None, settings=settings, user="ada", yes=True, as_json=True)
         terminal.say_all(["book:flight"])
         bobs = sagas.wrap(agent, principal=Principal(user="bob"))
         bobs.invoke({"messages": ["book:hotel"]}, {"configurable": {"thread_id": name}})
