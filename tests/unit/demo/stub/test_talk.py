@@ -203,3 +203,13 @@ def test_a_first_visitors_questions_are_answered(state: str, question: str, answ
 
     assert turn.calls == []
     assert answer in turn.text
+
+
+def test_the_other_words_of_a_natural_sentence_are_not_read_back() -> None:
+    customer = StubCustomer(confirmed=False)
+
+    asked = customer.say("I am ada@example.com and need a small environment")
+    quoted = customer.say("I am in eu-west, and my domain is ada.example.dev")
+
+    assert asked.text.startswith("Noted: email ada@example.com and plan small. I still need")
+    assert quoted.text.startswith("1 small in eu-west")

@@ -52,6 +52,11 @@ class Details:
     unknown_words: tuple[str, ...] = ()
     remainder: str = ""
 
+    @property
+    def unusual_words(self) -> list[str]:
+        """The unknown words that may be a mistyped detail, or a wish that the desk can't meet."""
+        return [word for word in self.unknown_words if word.lower() not in _EVERYDAY]
+
     def __bool__(self) -> bool:
         return bool(
             self.values or self.conflicting or self.excluded or self.uncounted or self.undecided or self.names_product
@@ -134,6 +139,15 @@ _VOCABULARY = vocabulary(
     thats the them then this those times to token too try use wait want we with without would x yes you your
     """
 )
+_EVERYDAY = vocabulary(
+    """
+    about afternoon am app as been buy called cheers company contact create dear deploy domain evening good great
+    has have help here kindly launch located looking love morning named needs new point project put reach reachable
+    regards run running send set shop site some something spin start team there under up url us using was we'd we're
+    web website which will
+    """
+)
+"""Words that are not worth a remark. They still count as unknown, since they can change what a sentence means."""
 
 
 @lru_cache(maxsize=1024)

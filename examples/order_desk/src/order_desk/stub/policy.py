@@ -44,8 +44,8 @@ _ANSWERS = {
     "model": "I'm Countermand's stub model: a few rules that need no API key. For a real model, install its package, "
     "set its key, and start with `--model`, such as `countermand chat --model openai:gpt-5`. "
     "`anthropic:…` and `ollama:…` work the same way, also for `countermand web`.",
-    "rollback": "If a step of an order fails, the steps before it are undone in reverse order. To see it, switch on a "
-    "fault on the page, or type `/fault dns` in the terminal. Then place an order.",
+    "rollback": "If a step of an order fails, the steps before it are undone in reverse order. To see it, switch on "
+    "the DNS fault on the page, or type `/fault dns` in the terminal. Then place an order.",
 }
 
 _AFTER_SALES = {
@@ -176,12 +176,12 @@ def _noted(desk: Desk) -> str:
     """Repeat the details that were taken from the last message, so that the customer can correct them."""
     taken = [f"{name.replace('_', ' ')} {value}" for name, value in desk.details.values.items() if name != "card"]
     noted = f"Noted: {_joined(taken)}." if taken else "Sure!"
-    return f"{noted} {_skipped(desk)}." if desk.details.unknown_words else noted
+    return f"{noted} {_skipped(desk)}." if desk.details.unusual_words else noted
 
 
 def _skipped(desk: Desk) -> str:
     """Name words that the desk does not know. One of them may be a misspelled detail, such as a region."""
-    return f"As a stub model, I skipped {', '.join(map(repr, desk.details.unknown_words[:3]))}"
+    return f"As a stub model, I skipped {', '.join(map(repr, desk.details.unusual_words[:3]))}"
 
 
 def _continue(desk: Desk) -> Reply:
@@ -199,7 +199,7 @@ def _continue(desk: Desk) -> Reply:
     in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
     if desk.accepts_quote or in_advance or has_effects(desk):
         return _place(desk, desk.quote)
-    skipped = f"{_skipped(desk)}, so please check this quote.\n" if desk.details.unknown_words else ""
+    skipped = f"{_skipped(desk)}, so please check this quote.\n" if desk.details.unusual_words else ""
     return Reply(skipped + (_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
 
 
