@@ -49,7 +49,10 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
 
     shown, compared = await read_saga(client, order), await reconcile(client)
     assert (shown.state, len(shown.steps)) == (SagaState.COMMITTED, 8)
-    assert (await read_view(client, order)).summary == "1 x medium environment · eu-west · ada.example.dev"
+    assert (await read_view(client, order)).summary == (
+        "1 x medium environment · hold on your card · servers · load balancer · domain ada.example.dev · payment"
+        " · confirmation e-mail"
+    )
     assert (compared.sagas, compared.expired, compared.findings) == (1, 0, ())
 
     # As a client sees it for which the record's retention has ended too.

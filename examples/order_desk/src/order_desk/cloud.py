@@ -78,7 +78,7 @@ async def _list_clusters() -> list[ListedEffect]:
     paid_by="authorize_payment",
     timeout=timedelta(minutes=2),
     list_effects=_list_clusters,
-    summary="{region}",
+    summary="servers",
     ids={"quote_id": "quote", "cluster_id": "cluster"},
 )
 @tool
@@ -129,6 +129,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_load_balancers,
+    summary="load balancer",
     ids={"cluster_id": "cluster", "load_balancer_id": "load_balancer"},
 )
 @tool

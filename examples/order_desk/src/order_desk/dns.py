@@ -85,7 +85,7 @@ async def _list_routes() -> list[ListedEffect]:
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_routes,
-    summary="{hostname}",
+    summary="domain {hostname}",
     ids={"load_balancer_ids": "load_balancer"},
 )
 @tool

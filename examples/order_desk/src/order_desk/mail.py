@@ -69,6 +69,7 @@ async def _list_mails() -> list[ListedEffect]:
     lands_within=timedelta(seconds=10),
     price="free",
     list_effects=_list_mails,
+    summary="confirmation e-mail",
     ids={"quote_id": "quote"},
 )
 @tool

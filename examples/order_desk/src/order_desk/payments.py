@@ -87,6 +87,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     timeout=client.ATTEMPT_TIMEOUT,
     independent_undo=True,
     list_effects=_list_authorizations,
+    summary="hold on your card",
     money="hold",
     ids={"quote_id": "quote", "payment_id": "payment"},
 )
@@ -140,6 +141,7 @@ async def _list_captures() -> list[ListedEffect]:
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
     list_effects=_list_captures,
+    summary="payment",
     money="capture",
     ids={"payment_id": "payment"},
 )

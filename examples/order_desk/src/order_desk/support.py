@@ -46,6 +46,7 @@ async def _find_ticket(call: Call) -> Ticket | None:
     lands_within=_LANDS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
+    summary="support ticket ({subject})",
     ids={"cluster_id": "cluster"},
 )
 @tool
@@ -79,6 +80,7 @@ async def _write_schedule(cluster_id: str, value: dict[str, wire.Frequency]) -> 
     lands_within=_LANDS_WITHIN,
     price="free",
     timeout=client.ATTEMPT_TIMEOUT,
+    summary="backup schedule ({frequency})",
     ids={"cluster_id": "cluster"},
 )
 @tool
