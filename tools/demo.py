@@ -14,7 +14,7 @@ from countermand.saga.model.types import FrozenModel
 if TYPE_CHECKING:  # loading it takes a second
     from langchain_core.language_models import BaseChatModel
 
-# Simulated providers, which a visitor can break to see a rollback: on the page, and in ``chat``.
+# Simulated providers, which a visitor can break to see a recovery or a rollback: on the page, and in ``chat``.
 
 
 class FaultSwitch(FrozenModel):
@@ -25,12 +25,14 @@ class FaultSwitch(FrozenModel):
         label: What fails.
         consequence: What the user will see as a result.
         on: Whether it is switched on.
+        hits: How many calls it has hit since then.
     """
 
     name: str
     label: str
     consequence: str
     on: bool
+    hits: int
 
 
 class SimulatorState(FrozenModel):

@@ -406,6 +406,7 @@ def has_world() -> bool:
 def world(ports: ServerPorts, folder: Path, secret: str = "") -> EmbeddedServer:
     """Configure an installed package's simulated providers, which keep their state in ``world.db``."""
     command = [*_COUNTERMAND, "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
+    command += ["--embedded"]
 
     async def healthy() -> bool:
         reader, writer = await asyncio.open_connection("127.0.0.1", ports.world)

@@ -3,6 +3,7 @@
 import io
 from contextlib import aclosing
 
+import httpx2
 import pytest
 from rich.console import Console
 
@@ -18,9 +19,9 @@ async def test_faults_are_switched_on_once_and_off(world: WorldUnderTest) -> Non
     console = Console(file=shown)
     await world.call("inventory.reserve", "key", plan="small", quantity=1, reference="quote")
 
-    for name in ("dns", "dns", "card", "lost", "undo"):
+    for name in ("dns", "dns", "card", "cloud", "undo", "lost"):
         await run_command(f"/fault {name}", simulator, console)
-    assert len(await world.faults()) == 4
+    assert len(await world.faults()) == 5
     assert "The providers hold: Stock reservations 1. Faults on: dns" in shown.getvalue()
 
     await run_command("/fault off", simulator, console)
@@ -51,3 +52,13 @@ async def test_a_simulator_ends_only_its_own_faults(world: WorldUnderTest) -> No
         return await remaining() == ["mail.send"]
 
     await until(both_have_ended)
+
+
+async def test_only_the_embedded_servers_offer_to_kill_a_worker(world: WorldUnderTest) -> None:
+    with pytest.raises(CountermandError, match=r"choose one of dns, card, cloud, undo, lost$"):
+        await WorldSimulator(world.url).switch("kill", on=True)
+    async with httpx2.AsyncClient(base_url=world.url) as http:
+        response = await http.post("/faults", json={"operation": "payments.capture", "kind": "kill"})
+
+    assert "kill needs the embedded servers" in response.text
+    assert await world.faults() == []

@@ -1,5 +1,6 @@
 """``countermand chat`` as a user calls it: an order commits, or is undone completely."""
 
+import asyncio
 import json
 import os
 import signal
@@ -8,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+import httpx2
 import pytest
 
 from countermand import SagaState
@@ -297,3 +299,42 @@ async def test_a_chat_cannot_act_for_another_user_under_four_eyes(tmp_path: Path
 
     assert ran.code == 2
     assert "--user: the graph's policy has four_eyes" in ran.err
+
+
+@pytest.mark.parametrize(("fault", "worker_survives"), [("lost", True), ("kill", False)])
+async def test_an_order_finishes_with_one_charge_after_a_fault_of_the_demo(
+    commands: Commands, running: Running, embedded_world: WorldUnderTest, fault: str, *, worker_survives: bool
+) -> None:
+    worker = running.server("--queues chats")
+
+    ran = await commands.run("chat", "--yes", "-m", f"/fault {fault}", "-m", ORDER, "-m", "/fault")
+
+    assert ran.code == 0, ran
+    assert f"Faults on: {fault} (1 call hit)" in ran.err
+    assert (worker in running.servers()) is worker_survives
+    assert kinds(await embedded_world.state()) == sorted(EFFECTS)
+    assert (await embedded_world.operations()).count("payments.capture") == 1
+
+
+@pytest.mark.parametrize(("fault", "balancers"), [("dns", 2), ("cloud", 0)])
+async def test_the_demos_rollback_is_told_in_a_customers_words(
+    commands: Commands, embedded_world: WorldUnderTest, fault: str, balancers: int
+) -> None:
+    ran = await commands.run("chat", "--yes", "-m", f"/fault {fault}", "-m", ORDER)
+
+    assert f"Cancelled: 1 x medium environment; hold on your card; servers{'; load balancer' * balancers}." in ran.out
+    assert "waits for its provider" not in ran.err
+    assert await embedded_world.active_effects() == []
+
+
+async def test_a_process_outside_the_embedded_servers_is_not_killed(embedded_world: WorldUnderTest) -> None:
+    await embedded_world.fault("payments.capture", "kill")
+    outsider = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    headers = {"Idempotency-Key": "key", "Process-Id": str(outsider.pid)}
+
+    async with httpx2.AsyncClient(base_url=embedded_world.url, headers=headers) as http:
+        with pytest.raises(httpx2.TransportError):
+            await http.post("/payments/capture", json={"payment_id": "pay_1"})
+
+    outsider.terminate()
+    assert await outsider.wait() == -signal.SIGTERM

@@ -65,6 +65,7 @@ from countermand.cli.terminal.streams import OutputBroken, check_text
 from countermand.runtime.client import load_approver
 from countermand.saga.model.access import TenantScope
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.exception_formatting import counted
 from countermand.saga.model.reports import (
     ApprovalRequest,
     PendingStep,
@@ -532,6 +533,6 @@ def show_hint(state: SimulatorState, console: Console) -> None:
 def show_held(state: SimulatorState, console: Console) -> None:
     """Show what the providers hold, and which faults are still on."""
     held = ", ".join(f"{kind} {amount}" for kind, amount in state.held.items() if amount)
-    faults = ", ".join(fault.name for fault in state.faults if fault.on)
-    reminder = f" Faults on: {faults} (/fault off ends them)." if faults else ""
+    faults = ", ".join(f"{fault.name} ({counted(fault.hits, 'call')} hit)" for fault in state.faults if fault.on)
+    reminder = f" Faults on: {faults}. /fault off ends them." if faults else ""
     console.print(f"The providers hold: {held or 'nothing'}.{reminder}", style="dim", soft_wrap=True)

@@ -3,6 +3,7 @@
 import { data } from "./api.js";
 import { act, app } from "./app.js";
 import { h } from "./dom.js";
+import { count } from "./words.js";
 
 /** The panel next to a conversation. */
 export function simulator() {
@@ -28,7 +29,7 @@ export function simulator() {
   );
 }
 
-function faultSwitch({ name, label, consequence, on }) {
+function faultSwitch({ name, label, consequence, on, hits }) {
   const flip = async () => {
     const state = await act("faults", { fault: name, on: !on });
     if (state && data.has("simulator")) data.get("simulator").state = state;
@@ -40,7 +41,7 @@ function faultSwitch({ name, label, consequence, on }) {
     h(
       "button",
       { type: "button", role: "switch", "aria-checked": String(on), onclick: flip },
-      h("span", null, label, h("small", null, consequence)),
+      h("span", null, label, h("small", null, consequence), on && h("small", null, `${count(hits, "call")} hit`)),
     ),
   );
 }

@@ -9,6 +9,7 @@
     a 4xx that the probe does not confirm             ToolUnavailable: it may have had an effect
 """
 
+import os
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
@@ -182,7 +183,8 @@ async def _send(
 ) -> httpx2.Response:
     if (http := _providers.get()) is None:
         raise ToolRefused(f"{operation}: no providers: run the worker inside order_desk.client.providers_at(url)")
-    headers = {"Content-Type": "application/json"}
+    # The process id is only for the simulator's fault that kills a worker.
+    headers = {"Content-Type": "application/json", "Process-Id": str(os.getpid())}
     if key is not None:
         headers["Idempotency-Key"] = key
     if account is not None:

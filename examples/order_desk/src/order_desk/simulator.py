@@ -5,7 +5,7 @@ from collections.abc import Generator, Mapping
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from ssl import SSLContext
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import httpx2
 from pydantic import BaseModel, TypeAdapter
@@ -33,15 +33,25 @@ _FAULTS = {
         "The finished environment is taken down.",
         {"operation": "payments.capture", "kind": "decline"},
     ),
-    "lost": _Fault(
-        "Answers get lost",
+    "cloud": _Fault(
+        "The cloud times out",
         "The unconfirmed cluster is found and undone.",
-        {"operation": "cloud.create_cluster", "kind": "http_504", "effect": "after"},
+        {"operation": "cloud.create_cluster", "kind": "http_504", "effect": "after", "retry_after_s": 3600},
     ),
     "undo": _Fault(
         "Clusters can't be deleted",
         "A rollback waits until you switch this off.",
         {"operation": "cloud.terminate_cluster", "kind": "http_503"},
+    ),
+    "lost": _Fault(
+        "The charge's response is lost",
+        "The order finishes, with one charge.",
+        {"operation": "payments.capture", "kind": "lose", "effect": "after"},
+    ),
+    "kill": _Fault(
+        "The worker is killed",
+        "A new one finishes the order, with one charge.",
+        {"operation": "payments.capture", "kind": "kill", "effect": "after"},
     ),
 }
 _KINDS = {
@@ -52,6 +62,7 @@ _KINDS = {
     "message": "E-mails sent",
 }
 _INJECTED = TypeAdapter(list[JsonObject])
+_NAMES = TypeAdapter(list[str])
 
 
 class _Effect(BaseModel):
@@ -92,8 +103,14 @@ class WorldSimulator:
                 money[effect.currency] += effect.amount
         return SimulatorState(
             faults=tuple(
-                FaultSwitch(name=name, label=fault.label, consequence=fault.consequence, on=bool(injected[name]))
-                for name, fault in _FAULTS.items()
+                FaultSwitch(
+                    name=name,
+                    label=_FAULTS[name].label,
+                    consequence=_FAULTS[name].consequence,
+                    on=bool(hits),
+                    hits=sum(hits.values()),
+                )
+                for name, hits in injected.items()
             ),
             held={"Money": ", ".join(str(Money(amount=amount, currency=name)) for name, amount in money.items())}
             | {label: f"{kinds[kind]:,}" if kinds[kind] else "" for kind, label in _KINDS.items()},
@@ -101,9 +118,10 @@ class WorldSimulator:
 
     async def switch(self, fault: str, *, on: bool) -> None:
         """Inject a fault, or remove it."""
-        if fault not in _FAULTS:
-            raise CountermandError(f"fault {fault!r} is unknown: choose one of {', '.join(_FAULTS)}")
-        injected = (await self._injected())[fault]
+        available = await self._injected()
+        if fault not in available:
+            raise CountermandError(f"fault {fault!r} is not available: choose one of {', '.join(available)}")
+        injected = available[fault]
         if not on:
             for fault_id in injected:
                 await self._send("DELETE", f"/faults/{fault_id}")
@@ -130,13 +148,19 @@ class WorldSimulator:
         if earlier is not None:
             await earlier.aclose()
 
-    async def _injected(self) -> dict[str, list[str]]:
-        """The ids of the world's faults, by the names of ours."""
+    async def _injected(self) -> dict[str, dict[str, int]]:
+        """For each of our faults that the world supports: the ids under which it is on, and how often each has hit."""
+        unavailable = _NAMES.validate_json(await self._send("GET", "/faults/unavailable"))
         listed = _INJECTED.validate_json(await self._send("GET", "/faults"))
         lasting = [fault for fault in listed if not (fault["times"] or fault["nth"] or fault["key"])]
         return {
-            name: [str(fault["id"]) for fault in lasting if ours.request.items() <= fault.items()]
+            name: {
+                str(fault["id"]): cast("int", fault["fired"])
+                for fault in lasting
+                if ours.request.items() <= fault.items()
+            }
             for name, ours in _FAULTS.items()
+            if ours.request["kind"] not in unavailable
         }
 
     async def _send(self, method: str, path: str) -> bytes:

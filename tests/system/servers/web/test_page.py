@@ -131,6 +131,19 @@ async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> No
     assert await served.world.active_effects() == []
 
 
+async def test_an_order_finishes_with_one_charge_after_a_lost_response(page: Page, served: Served) -> None:
+    await page.goto("/")
+    lost = page.get_by_role("switch", name="response is lost")
+
+    await lost.click()
+    await page.locator(".examples button").first.click()
+    await page.get_by_role("button", name="Yes, place it").click()
+
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+    await expect(lost).to_contain_text("1 call hit")
+    assert (await served.world.operations()).count("payments.capture") == 1
+
+
 async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Served) -> None:
     await asyncio.gather(*(served.say("hello " * 40) for _ in range(6)))
     await page.set_viewport_size({"width": 360, "height": 640})

@@ -40,7 +40,14 @@ world.command(fault)
 
 
 @world.command
-async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = None, as_json: Json = False) -> int:
+async def serve(
+    *,
+    port: int = 8700,
+    host: str = "127.0.0.1",
+    db: Path | None = None,
+    embedded: Annotated[bool, Parameter(show=False)] = False,
+    as_json: Json = False,
+) -> int:
     """Run the world simulator until it is stopped.
 
     Every user of this machine can change it, unless COUNTERMAND_WORLD_TOKEN is set. Clients then need the token in the
@@ -52,6 +59,7 @@ async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = 
         port: Port to listen on; 0 selects a free one.
         host: Address to listen on.
         db: Database file. Default: in memory.
+        embedded: It is one of the embedded servers, so a fault may kill their workers.
         as_json: Print the server's URL as JSON.
     """
     token = os.environ.get(WORLD_TOKEN, "")
@@ -66,7 +74,7 @@ async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = 
     except OSError as error:
         raise CountermandError(f"--port: can't listen on {host}:{port} ({error}): choose another port") from error
     try:
-        async with serve_world(db, listener, token=token):
+        async with serve_world(db, listener, token=token, embedded=embedded):
             if as_json:
                 print_json({"url": url_of(listener), "db": str(db) if db else None})
             else:
@@ -134,7 +142,7 @@ async def add(
 
     Args:
         operation: The operation, as listed by 'countermand world operations'.
-        kind: http_NNN, hang, slow, drop, reset or decline.
+        kind: http_NNN, hang, slow, drop, reset, lose, kill or decline.
         key: Affect only calls with this idempotency key.
         effect: Whether the call fails before its effect, or after it, so that only the response is lost.
         nth: Start with the n-th call from now.

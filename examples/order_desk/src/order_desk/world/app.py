@@ -17,7 +17,7 @@ from order_desk.world.wires.routes import add_wires
 from order_desk.world.wires.smtp import serve_smtp
 
 
-def create_app(db: Path | None, token: str = "") -> FastAPI:
+def create_app(db: Path | None, token: str = "", *, embedded: bool = False) -> FastAPI:
     """Create the application over a database file, or an in-memory database for ``None``; see ``Access``."""
     simulation = Simulation(db)
 
@@ -30,6 +30,7 @@ def create_app(db: Path | None, token: str = "") -> FastAPI:
 
     app = FastAPI(title="Countermand's world", lifespan=lifespan)
     app.state.simulation = simulation
+    app.state.embedded = embedded
     app.add_middleware(Access, token=token)
     app.include_router(control.router)
     for operation in OPERATIONS.values():

@@ -119,7 +119,15 @@ async def clock(request: Request, body: AdvanceClock) -> Settings:
     return simulation.settings
 
 
-def _check(body: FaultRequest) -> None:
+@router.get("/faults/unavailable")
+async def unavailable_kinds(request: Request) -> list[str]:
+    """The kinds of faults that this world rejects."""
+    return [] if request.app.state.embedded else ["kill"]
+
+
+async def _check(request: Request, body: FaultRequest) -> None:
+    if body.kind in await unavailable_kinds(request):
+        raise ApiError(422, "parameter_invalid", f"kind: {body.kind} needs the embedded servers.")
     if not known_operation(body.operation):
         raise ApiError(422, "parameter_invalid", f"operation: {unknown_operation(body.operation)}")
     if body.kind == "stale" and not wires.operations().get(body.operation):
@@ -129,7 +137,7 @@ def _check(body: FaultRequest) -> None:
 @router.post("/faults")
 async def add_fault(request: Request, body: FaultRequest) -> Fault:
     """Add a fault."""
-    _check(body)
+    await _check(request, body)
     with _simulation(request).changing_faults() as call:
         return faults.add(call.session, body)
 
@@ -159,7 +167,7 @@ class _Holding(Response):
 @router.post("/faults/held")
 async def hold_fault(request: Request, body: FaultRequest) -> Response:
     """Add a fault that ends when the client disconnects, which a killed client does too."""
-    _check(body)
+    await _check(request, body)
     return _Holding(_simulation(request), body)
 
 

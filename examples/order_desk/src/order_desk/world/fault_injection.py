@@ -1,8 +1,11 @@
 """Answers one HTTP request with the fault that hits it: a changed, late, stale or missing response."""
 
 import asyncio
+import os
+import signal
 import socket
 import struct
+from contextlib import suppress
 from typing import Protocol, cast
 
 from fastapi import Request, Response
@@ -33,12 +36,23 @@ async def answer(simulation: Simulation, request: Request, handler: Handler, fau
     if fault.kind in WIRE_KINDS:
         if fault.effect == "after":
             handler.execute()
+        if fault.kind == "kill":
+            _kill_caller(request)
         return await _disconnect(simulation, request, fault)
     if fault.kind == "slow":
         return await _answer_late(simulation, request, handler, fault)
     if fault.kind == "stale":
         return as_http(handler.execute(stale_s=fault.delay_s))
     return as_http(handler.fail(fault))
+
+
+def _kill_caller(request: Request) -> None:
+    """Kill the caller if it is one of the same embedded servers. Their supervisor starts it again."""
+    with suppress(KeyError, ValueError, OverflowError, ProcessLookupError):
+        pid = int(request.headers["Process-Id"])
+        # The embedded servers have a process group to themselves. An id below 1 would address a whole group.
+        if request.app.state.embedded and pid > 0 and os.getpgid(pid) == os.getpgrp():
+            os.kill(pid, signal.SIGKILL)
 
 
 async def _answer_late(simulation: Simulation, request: Request, handler: Handler, fault: Fault) -> Response:
@@ -59,10 +73,10 @@ async def _answer_late(simulation: Simulation, request: Request, handler: Handle
 async def _disconnect(simulation: Simulation, request: Request, fault: Fault) -> Response:
     """Close the connection without a response.
 
-    At once for ``drop`` and ``reset``; otherwise when the client disconnects or the server stops.
+    For ``hang`` and ``slow``, only when the client disconnects or the server stops.
     """
     transport = cast("asyncio.Transport", request.state.transport)
-    if fault.kind not in ("drop", "reset"):
+    if fault.kind in ("hang", "slow"):
         await until_closed(simulation, request)
     if fault.kind == "reset":
         connection = cast("socket.socket", transport.get_extra_info("socket"))

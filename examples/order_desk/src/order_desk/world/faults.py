@@ -13,10 +13,12 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from order_desk.world.database import Base
 from order_desk.world.errors import ApiError, missing
-from order_desk.world.idempotency import RATE_LIMITED, RawResponse, error_response
+from order_desk.world.idempotency import RATE_LIMITED, KeyRow, RawResponse, error_response
 from order_desk.world.models.common import WireModel
 
-WIRE_KINDS = ("hang", "drop", "reset")
+_NEW_KEY_KINDS = ("lose", "kill")
+
+WIRE_KINDS = ("hang", "drop", "reset", *_NEW_KEY_KINDS)
 """Kinds without a response."""
 
 _OTHER_KINDS = (*WIRE_KINDS, "slow", "decline", "stale")
@@ -41,6 +43,9 @@ class FaultRequest(WireModel):
     calls with that idempotency key match; ``*`` stands for any part that is not known in advance.
     ``stale``, for reads of the simulated wires: the response omits what was
     created in the last ``delay_s`` seconds.
+
+    ``lose`` is a ``drop`` that spares the retries of an executed call, by their idempotency key. ``kill`` does the
+    same, and first sends SIGKILL to the caller if that is a worker of the world's own embedded servers.
     """
 
     operation: str
@@ -153,9 +158,11 @@ def operations(session: Session) -> set[str]:
 def due(session: Session, operation: str, key: str) -> Fault | None:
     """The fault that hits this call: the oldest one due. All matching faults count the call."""
     hit: FaultRow | None = None
+    is_new_key = session.get(KeyRow, (operation.partition(".")[0], key)) is None
     matching = (
         FaultRow.operation == operation,
         or_(FaultRow.key.is_(None), literal(key).bool_op("GLOB")(FaultRow.key)),
+        or_(FaultRow.kind.not_in(_NEW_KEY_KINDS), literal(is_new_key)),
     )
     for row in session.scalars(select(FaultRow).where(*matching).order_by(FaultRow.id)):
         row.seen += 1

@@ -64,10 +64,10 @@ def url_of(listener: socket.socket) -> str:
 
 @asynccontextmanager
 async def serve_world(
-    db: Path | None = None, listener: socket.socket | None = None, *, token: str = ""
+    db: Path | None = None, listener: socket.socket | None = None, *, token: str = "", embedded: bool = False
 ) -> AsyncGenerator[World]:
     """Serve the simulated providers while the body runs, by default in memory, on a free port and without a token."""
-    app = create_app(db, token)
+    app = create_app(db, token, embedded=embedded)
     config = uvicorn.Config(
         app,
         http=_Protocol,
