@@ -41,6 +41,7 @@ from countermand.saga.revocation.job import (
 from countermand.saga.revocation.preview import ExpectedOutcome, RevocationTotals, SagaPreview
 from countermand.saga.revocation.recent_sagas import order_under_way, wait_for_records
 from countermand.saga.revocation.selection import (
+    NothingToRevoke,
     SelectedSaga,
     Selection,
     SelectionCursor,
@@ -232,8 +233,10 @@ async def start_preview(client: Client, selection: Selection, *, actor: str, sco
     newest = await read_page(client, selection, cursor, limit=1)
     while not newest.sagas and newest.next:
         newest = await read_page(client, selection, newest.next, limit=1)
+    if newest.refusal:
+        raise NotRevocable(newest.refusal)
     if not newest.sagas:
-        raise NotRevocable(newest.refusal or f"no committed saga is left to revoke ({selection})")
+        raise NothingToRevoke(f"no committed saga is left to revoke ({selection})")
 
     owner = scope.user if isinstance(scope, Principal) else None
     status = RevocationJobStatus(id=f"{JOB}{uuid.uuid4().hex[:16]}", selection=selection, requester=actor, owner=owner)

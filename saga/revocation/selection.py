@@ -106,8 +106,12 @@ class Selection(SagaFilters):
             limits["started_by"] = scope.user
         given = self.model_dump(exclude_unset=True)
         if any(given.get(name, limit) != limit for name, limit in limits.items()):
-            raise NotRevocable(f"no committed saga is left to revoke ({self})")
+            raise NothingToRevoke(f"no committed saga is left to revoke ({self})")
         return self.model_validate(given | limits)
+
+
+class NothingToRevoke(NotRevocable):
+    """A selection has no committed saga."""
 
 
 class SelectionCursor(FrozenModel):

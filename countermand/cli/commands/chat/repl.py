@@ -80,7 +80,7 @@ from countermand.saga.recovery.residuals_client import latest_report
 from countermand.saga.recovery.saga_reader import read_report
 from countermand.saga.revocation.client import RevocationReport, preview_revoke, stop_revoke
 from countermand.saga.revocation.preview import SagaPreview
-from countermand.saga.revocation.selection import Selection
+from countermand.saga.revocation.selection import NothingToRevoke, Selection
 from countermand.settings import Settings
 from countermand.tools.demo import Simulator, SimulatorState
 
@@ -262,12 +262,11 @@ class ChatTerminal:
                 run_in(self._runner, stop_revoke(client, found.id))
                 return NO_EFFECT
             found = run_in(self._runner, run_job(client, found.id, actor=actor, reason="revoked with /undo"))
-        except CountermandError as error:
-            # Any other refusal is about an order that exists, and must not read as if there were none.
-            if not str(error).startswith("no committed saga is left"):
-                return self._fail(str(error))
+        except NothingToRevoke:
             self._console.print(_NOTHING_TO_UNDO)
             return NO_EFFECT
+        except CountermandError as error:
+            return self._fail(str(error))
         self._show_revocation(found, show_undo_result)
         return COMMITTED if all(saga.is_fine for saga in found.sagas) else NEEDS_ATTENTION
 
