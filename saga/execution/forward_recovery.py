@@ -131,6 +131,8 @@ class ForwardRecovery:
         # When the deadline began to count, and the client's request for which it counts.
         self._began: datetime | None = None
         self._request = step.call.request
+        # How much longer a chat waits, to learn the outcome of an unanswered request.
+        self._extension = timedelta()
         # Until when an empty probe proves nothing.
         self._hidden_until = workflow.now()
         self._last_fault_at = workflow.now()
@@ -280,6 +282,8 @@ class ForwardRecovery:
             still_running = self._tool.timeout if fault.is_lost else timedelta()
             hidden_for = still_running + self._tool.late_window(self._step.call)
         self._hidden_until = max(self._hidden_until, now + hidden_for)
+        if fault.kind is FaultKind.UNANSWERED and self._waits_for_outcome:
+            self._extension = max(self._extension, hidden_for)
 
     # Between two attempts.
 
@@ -498,9 +502,19 @@ class ForwardRecovery:
         return is_safe and self._attempts < MIN_ATTEMPTS and self._pauses < MIN_ATTEMPTS
 
     @property
+    def _waits_for_outcome(self) -> bool:
+        """Whether the call is a served chat's, whose rollback would have to watch for a late request anyway.
+
+        Its user sees the wait, and can cancel it. The caller of a wrapped graph may have a timeout of its own.
+        """
+        step = self._step
+        is_served_chat = step.client_options.adoptable and step.call.session is not None
+        return is_served_chat and bool(self._timeout) and step.may_land_late and not step.call.for_undo
+
+    @property
     def _callers_deadline(self) -> datetime:
         """Until when the call's caller waits."""
-        return (self._began or workflow.now()) + self._timeout
+        return (self._began or workflow.now()) + self._timeout + self._extension
 
     @property
     def _deadline(self) -> datetime:
@@ -559,6 +573,7 @@ class ForwardRecovery:
         step = self._step
         step.resend_for_undo(on_any_worker=step.client.is_unreachable)
         self._began = workflow.now()
+        self._extension = timedelta()
         self._pauses = 0
         self._unrecognized_errors = 0
         while self._has_attempts_left and self._unrecognized_errors < MIN_ATTEMPTS and not limit_reached(steps=0):

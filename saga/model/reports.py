@@ -238,7 +238,7 @@ class PendingStep(FrozenModel):
             undo=False,
             reference="",
             deadline=deadline,
-            message="its provider to recover from a fault",
+            message="its provider's confirmation",
             url=None,
             poll_after=timedelta(),
         )

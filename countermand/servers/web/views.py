@@ -132,6 +132,8 @@ def step_views(
     in_history = {step.no: step for step in recorded}
     in_report = {step.no: step for step in report.steps} if report else {}
     lock_waits = {wait.step_no: wait.redacted() for wait in report.lock_waits} if report else {}
+    # No history shows that a call is being recovered.
+    pending = {call.step_no: call for call in report.pending if call.is_recovery} if report else {}
     last_no = max([*in_history, *in_report], default=0)
     approvals = _approvals_by_step(report, last_no) if report else {}
 
@@ -140,7 +142,9 @@ def step_views(
         view = _step_view(
             tools, no, in_history.get(no), in_report.get(no), approvals.get(no), attempts=attempts.get(no, 1)
         )
-        views.append(view.model_copy(update={"lock_wait": lock_waits.get(no)}))
+        views.append(
+            view.model_copy(update={"lock_wait": lock_waits.get(no), "pending": pending.get(no, view.pending)})
+        )
     return tuple(views)
 
 

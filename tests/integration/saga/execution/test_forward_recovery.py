@@ -33,6 +33,7 @@ from countermand.operations import settled
 from countermand.saga.history.temporal_queries import if_found
 from countermand.saga.model.ids import LATE
 from countermand.saga.pipeline.attempts import LateResult, report_late
+from countermand.servers.web.saga_detail import read_view
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Scripted, asks, says, simulated_settings
 from tests.support.providers.flaky_api import TRANSIENT, WINDOW, FlakyApi, RequestFault, flaky_api
@@ -117,6 +118,35 @@ def test_a_short_retry_after_does_not_shorten_the_backoff(impatient: Countermand
     assert 3 <= len(requests) <= 5
 
 
+@pytest.mark.parametrize("kind", ["probe", "read"])
+def test_a_served_chat_outwaits_a_lost_request(impatient: Countermand, api: FlakyApi, kind: str) -> None:
+    api.faults["a"] = ["request lost"]
+    agent = agent_with(api.tool(kind, window=timedelta(seconds=2 * SHORT_DEADLINE)), "a")
+
+    turn = impatient.chat(impatient.serve(agent, name="desk")).say("Go")
+
+    assert (turn.ending, api.drain()) == ("committed", {"a": 1})
+
+
+async def test_a_customer_sees_that_wait_and_can_cancel_it(impatient: Countermand, api: FlakyApi) -> None:
+    api.faults["b"] = ["request lost"]
+    agent = agent_with(api.tool("probe", window=timedelta(minutes=5)), "a", "b")
+    chat = impatient.chat(impatient.serve(agent, name="desk"))
+    client = await impatient.client()
+
+    async def shows_wait() -> bool:
+        return "b" in api.requests and any(
+            step.pending for step in (await read_view(client, f"{chat.session}/t1")).steps
+        )
+
+    turn = asyncio.create_task(chat.asay("Go"))
+    await until(shows_wait)
+    turn.cancel()
+    await asyncio.wait([turn])
+
+    assert (api.get("a"), api.get("b")) == ("old", "old")
+
+
 def busy_if_turned_away(call: Call) -> Literal["busy"] | None:
     is_turned_away = isinstance(call.error, httpx.ConnectError) or call.error.response.status_code == 429
     return "busy" if is_turned_away else None
@@ -156,7 +186,7 @@ def test_a_refused_connection_is_resent_without_a_declared_window(sagas: Counter
 
     assert api.drain() == {"a": 1, "b": 1}
     (waiting,) = [event["pending"] for event in events if event["countermand"] == "pending"]
-    assert (waiting["step_no"], waiting["message"]) == (2, "its provider to recover from a fault")
+    assert (waiting["step_no"], waiting["message"]) == (2, "its provider's confirmation")
     assert events[-1]["report"]["state"] == "committed"
 
 
