@@ -3,6 +3,7 @@
 A shipped order stays paid. Of any other order, an undone saga's part is gone: it is cancelled, refunded, or both.
 """
 
+import asyncio
 import uuid
 from collections import Counter
 from contextlib import suppress
@@ -11,7 +12,8 @@ from typing import NamedTuple
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from countermand import Countermand, Principal, SagaRolledBack, Selection
+from countermand import Countermand, Principal, SagaReport, SagaRolledBack, Selection
+from countermand.operations import settled
 from tests.integration.saga.revocation.shop import Order, Shop
 
 _PICKS = st.integers(0, 9)
@@ -67,6 +69,22 @@ class OrderMachine(RuleBasedStateMachine):
             self._expect_undo(purchase, self._sagas.report(saga.id).state, if_shipped="needs_attention")
         else:
             self._committed[saga.id] = purchase
+
+    @rule()
+    def check_out_late(self) -> None:
+        """The checkout follows the payment, and lands after its rollback has begun."""
+        number = uuid.uuid4().hex
+        self._shop.orders[number] = Order("cart")
+        self._expected[number] = Order("shipped", paid=1)
+        with suppress(SagaRolledBack), self._sagas.transaction(principal=self._principal) as saga:
+            self._shop.pay(number)
+            self._shop.check_out_unanswered(number)
+            raise LookupError
+
+        async def after_watch() -> SagaReport:
+            return await settled(await self._sagas.client(), await self._sagas.areport(saga.id))
+
+        assert asyncio.run(after_watch()).state == "needs_attention"
 
     @rule(pick=_PICKS, stages=_STAGES)
     def advance(self, pick: int, stages: int) -> None:

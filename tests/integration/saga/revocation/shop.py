@@ -1,16 +1,22 @@
 """A shop whose orders advance by themselves, and the tools that an agent gets."""
 
+import math
+import time
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Literal
 
 from countermand import Call, compensable
+
+_DELAY = 0.3
+"""Seconds until an unanswered checkout lands."""
 
 
 @dataclass
 class Order:
     """``paid`` is the number of its charges minus that of its refunds."""
 
-    status: Literal["placed", "packed", "shipped", "cancelled"] = "placed"
+    status: Literal["cart", "placed", "packed", "shipped", "cancelled"] = "placed"
     paid: int = 0
 
     def advance(self) -> None:
@@ -28,11 +34,13 @@ class Shop:
         failing_reads: How many of the next questions get no answer.
         pay: Pays in the order's saga, and relies on that order's ``undoable``.
         pay_later: Pays in another saga, and so has to ask for itself.
+        check_out_unanswered: Gets no response. Its order is placed late, and ships at once.
     """
 
     def __init__(self) -> None:
         self.orders: dict[str, Order] = {}
         self.failing_reads = 0
+        self._in_transit: dict[str, float] = {}
 
         @compensable(undo=self._cancel, undo_by="id", undoable=self._has_not_shipped)
         def place(number: str) -> None:
@@ -49,6 +57,20 @@ class Shop:
             """Pay for an earlier order."""
             self.orders[number].paid += 1
 
+        @compensable(
+            undo=self._cancel,
+            undoable=self._has_not_shipped,
+            probe=self._is_ordered,
+            max_attempts=1,
+            lands_within=timedelta(seconds=2 * _DELAY),
+            visible_within=timedelta(),
+        )
+        def check_out_unanswered(number: str) -> None:
+            """Order a cart that is paid for."""
+            self._in_transit[number] = time.monotonic() + _DELAY
+            raise TimeoutError
+
+        self.check_out_unanswered = check_out_unanswered
         self.place = place
         self.pay = pay
         self.pay_later = pay_later
@@ -58,6 +80,12 @@ class Shop:
             self.failing_reads -= 1
             raise ConnectionResetError
         return self.orders[call.args["number"]].status != "shipped"
+
+    def _is_ordered(self, call: Call) -> bool:
+        number = call.args["number"]
+        if self._in_transit.get(number, math.inf) < time.monotonic():
+            self.orders[number].status = "shipped"
+        return self.orders[number].status != "cart"
 
     def _cancel(self, call: Call) -> None:
         self.orders[call.args["number"]].status = "cancelled"
