@@ -255,7 +255,7 @@ class SagaStep:
         - An undo that can't be repeated has answered, and its probe has yet to confirm that.
         """
         if self.may_land_late:
-            return self.tool.undoable is not None and self.is_residual and not self.was_undone
+            return self.tool.undoable is not None and self.forward.result is None and self.is_residual
         if self.tool.undo_names_effect or self.tool.is_restorable:
             return False
         return self.awaits_recheck or (self.undo.recheck is not None and self.may_be_in_effect)

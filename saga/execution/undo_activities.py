@@ -53,7 +53,7 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
     UndoConflict,
 )
-from countermand.saga.model.exception_formatting import as_one_line
+from countermand.saga.model.exception_formatting import as_one_line, for_developer
 from countermand.saga.model.ids import REVOKE
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.pending import StillPending
@@ -169,20 +169,22 @@ async def _undo_step(
             await check(tool, loaded.call, loaded.args, loaded.result)
         try:
             output = await _undo_and_verify(step, tool, compensate, loaded)
-        except ToolRefused:
-            # The order may have shipped since the question. Its saga then stays whole, and releases its locks.
+        except ToolRefused as refusal:
+            # The order may have shipped since the question. Its saga then stops, and releases its locks.
             if must_ask:
-                await _raise_objection(tool, loaded)
+                await _raise_objection(tool, loaded, refusal)
             raise
     return output.model_copy(update={"detail": well_formed(output.detail)})
 
 
-async def _raise_objection(tool: ToolSpec, loaded: _CallToUndo) -> None:
+async def _raise_objection(tool: ToolSpec, loaded: _CallToUndo, refusal: ToolRefused) -> None:
     """Raise ``UndoConflict`` if ``undoable`` explains why an undo was refused."""
     try:
         await check_undoable_again(tool, loaded.call, loaded.args, loaded.result)
-    except UndoConflict:
-        raise
+    except UndoConflict as objection:
+        # An undo of several requests may have refunded the order, which an operator must know before accepting it.
+        message = for_developer(f"{objection}, and may be partly undone", f"its undo was refused: {refusal}")
+        raise UndoConflict(message, objection.conflict) from refusal
     except Exception as error:  # noqa: BLE001 - it must not have a refused undo retried
         log_for_saga(f"{tool.name} can't say whether it may still be undone: {as_one_line(error)}")
 

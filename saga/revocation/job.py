@@ -166,7 +166,8 @@ class PreviewedSaga(FrozenModel):
 
     def must_follow(self, newer: "PreviewedSaga") -> bool:
         """Whether this saga's undos have to wait for a newer saga's, because they may have an object in common."""
-        if any(step.may_depend_on_others for step in self.preview.steps) and not self._has_locks_like(newer):
+        is_unclear = any(step.may_depend_on_others for step in self.preview.steps) and not self._has_locks_like(newer)
+        if is_unclear or self.preview.prospect is not ExpectedOutcome.UNDO:
             # Any newer saga may be the cause, in a way that no digest shows.
             return True
         changes = set(self.changes)

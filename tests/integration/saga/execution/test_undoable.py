@@ -6,12 +6,12 @@ import uuid
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from langchain.agents import create_agent
 
-from countermand import Call, Countermand, SagaReport, SagaRolledBack, ToolRefused, UndoResult, compensable
+from countermand import Call, Countermand, SagaReport, SagaRolledBack, StepContext, ToolRefused, UndoResult, compensable
 from countermand.operations import ResidualAction, ResidualDecision, decide, settled
 from countermand.saga.model.default_timeouts import UNDO_ATTEMPTS
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
@@ -188,23 +188,25 @@ async def test_a_refund_waits_for_the_probe_of_an_undo_by_values(sagas: Counterm
 @pytest.mark.parametrize(
     ("lands", "ending"), [(True, ("needs_attention", "shipped", True)), (False, ("compensated", "none", False))]
 )
+@pytest.mark.parametrize("undo_by", ["id", "key"])
 async def test_a_refund_waits_for_a_checkout_that_may_still_land(
-    sagas: Countermand, ending: tuple[str, str, bool], *, lands: bool
+    sagas: Countermand, undo_by: Literal["id", "key"], ending: tuple[str, str, bool], *, lands: bool
 ) -> None:
     shop = Shop()
     _, pay = shop.tools()
 
     @compensable(
         undo=lambda _: None,
+        undo_by=undo_by,
         undoable=lambda _: shop.status == "new",
         probe=lambda _: shop.status != "none",
         max_attempts=1,
         lands_within=10 * SOON,
         visible_within=SOON,
     )
-    def check_out(what: str) -> None:
+    def check_out(what: str, step: StepContext) -> None:
         """Place an order."""
-        raise TimeoutError(what)
+        raise TimeoutError(what, step.key)
 
     with ran(sagas, pay, check_out) as (own, report):
         if lands:
@@ -222,9 +224,10 @@ def test_an_order_that_ships_during_its_undo_does_not_lock_its_customer_out(saga
         raise ToolRefused("it has shipped")
 
     order, pay = shop.tools(undo=cancel, locks=f"cart:{uuid.uuid4().hex}")
-    with ran(sagas, pay, order, gift_wrap) as (own, _), own.transaction():
+    with ran(sagas, pay, order, gift_wrap) as (own, report), own.transaction():
         order("the next lamp")
 
+    assert "may be partly undone" in report.residuals[-1].message
     assert (shop.status, shop.is_paid) == ("new", True)
 
 
